@@ -32,7 +32,8 @@ static int list_model(const char *dir, const struct registry_version *v, struct 
         struct listed_file file = list->file[i];
         const char *name = plain_name(file.name);
         if (!registry_is_onnx(v) || strcmp(name, "model.onnx") == 0 ||
-            strcmp(name, "model.onnx.data") == 0)
+            strcmp(name, "model.onnx.data") == 0 ||
+            strncmp(name, "extras/", strlen("extras/")) == 0)
             list->file[kept++] = list->file[i];
     }
     list->count = kept;

@@ -12,6 +12,10 @@ LENGTH_BYTES = 8
 TYPES = {"float64": "F64", "float32": "F32", "float16": "F16", "bfloat16": "BF16",
          "int64": "I64", "int32": "I32", "int16": "I16", "int8": "I8", "uint8": "U8",
          "bool": "BOOL", "complex64": "C64", "float8_e4m3fn": "F8_E4M3", "float8_e5m2": "F8_E5M2"}
+# Older readers of the format, and older versions of PyTorch, lack some of these.
+ALL_TYPES = {**TYPES, "uint64": "U64", "uint32": "U32", "uint16": "U16",
+             "float8_e4m3fnuz": "F8_E4M3FNUZ", "float8_e5m2fnuz": "F8_E5M2FNUZ",
+             "float8_e8m0fnu": "F8_E8M0"}
 
 
 class Entry(NamedTuple):

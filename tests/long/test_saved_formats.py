@@ -13,6 +13,7 @@ from world.runs import World
 from viaduct.compress.batches import Data, FirstBatches, count_of
 from viaduct.compress.needs import ExportError
 from viaduct.world.export import files, work
+from viaduct.world.export.saves.entries import Layout
 from viaduct.world.export.source import Source
 
 BEGINS = """
@@ -40,7 +41,7 @@ LARGE = """
 model = nn.Sequential(nn.Linear(3001, 3001), nn.Linear(3001, 3001))
 step()
 torch.save(model.state_dict(), "wanted.pt")
-torch.save({"model": model.state_dict()}, "out/last.pt")
+torch.save({"model": model.state_dict(), "mean": 0.5}, "out/last.pt")
 """
 COPIES = """
 import shutil
@@ -97,13 +98,15 @@ def test_a_file_of_several_pieces(workspace, tools, monkeypatch, is_encrypted):
         subprocess.run(["age", "-d", "-i", key, "-o", workspace / "model.safetensors",
                         world.dir / "export/float/model.safetensors.age"], check=True)
         assert_exported(world, workspace)
+        assert (world.dir / "export/float/extras/values.safetensors.age").exists()
         return
     assert_exported(world)
     source = last_copy(world)
+    saved = source.choose(None, True)
     assert len(source.copy.pieces(source.files["last.pt"].content)) > 1
     monkeypatch.setattr(shutil, "disk_usage", lambda _: types.SimpleNamespace(free=100 << 20))
     with pytest.raises(ExportError, match="Make room"):
-        files.unpack(source, source.choose(None, True), workspace / "bin", ())
+        files.unpack(source, saved, source.weights(saved, Layout()), workspace / "bin")
 
 
 def test_a_pickle_beside_a_config_becomes_a_folder_of_transformers(workspace):
@@ -124,9 +127,18 @@ def test_equal_saves_are_one_model_and_later_predictions_are_none(workspace):
     assert_exported(world)
 
 
-def test_safetensors_before_a_later_model_give_a_warning(workspace):
-    told = world_of(workspace, NORMALIZER + TWICE).completed()["export"]
-    assert "has taken norm.safetensors and not last.pt" in told["warning"]
+def test_a_normalizer_as_safetensors_is_not_the_model(workspace):
+    world = world_of(workspace, NORMALIZER + TWICE)
+    world.completed()
+    assert_exported(world)
+    assert list(safetensors.torch.load_file(
+        world.dir / "export/float/extras/values.safetensors")) == ["norm.mean"]
+
+
+def test_safetensors_before_a_later_model_are_not_exported(workspace):
+    world = world_of(workspace, NORMALIZER.replace("norm.", "warmup.") + TWICE)
+    assert "may be warmup.safetensors or" in world.completed()["export"]["missing"]
+    assert not (world.dir / "export/float").exists()
 
 
 def test_an_evaluation_knows_its_total():

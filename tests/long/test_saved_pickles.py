@@ -44,9 +44,9 @@ def export():
 LOADS = 'model.load_state_dict(torch.load("../sites/a/out/best.pt")["model"])'
 
 
-def world_of(folder, *args):
+def world_of(folder, *args, **top):
     (folder / "train.py").write_text(TRAINS)
-    return World(folder, folder / "train.py", *args, ranks=(1,), saves="out", export={})
+    return World(folder, folder / "train.py", *args, ranks=(1,), saves="out", export={}, **top)
 
 
 def scale_of(world):
@@ -61,11 +61,13 @@ def give(workspace, line="", keys=""):
 def test_a_nested_save_is_exported_and_the_rest_is_named(workspace):
     world = world_of(workspace)
     saved = world.completed()["export"]["saved"]
-    assert (saved["path"], saved["left_out"]) == ("last.pt", "last.pt:norm, best.pt")
-    assert scale_of(world) == 1 and "last.pt:norm" in world.terminal()
+    assert (saved["path"], saved["left_out"]) == ("last.pt", "best.pt")
+    assert scale_of(world) == 1 and "best.pt" in world.terminal()
+    values = safetensors.torch.load_file(world.dir / "export/float/extras/values.safetensors")
+    torch.testing.assert_close(values, {"norm.mean": torch.ones(300_000)})
     for name in "model-card.md", "model-card.html":
         card = (world.dir / "export/card" / name).read_text()
-        assert "last.pt:norm" in card and "ONNX Runtime" not in card and ">0.000<" not in card
+        assert "best.pt" in card and "ONNX Runtime" not in card and ">0.000<" not in card
 
     give(workspace, LOADS)
     code = world.viaduct("export", world.dir, "export.script=../gives.py").wait()
@@ -124,3 +126,43 @@ def test_the_first_save_names_the_choice_that_the_export_will_need(workspace):
     give(workspace, keys='"weights": ":ema"')
     assert world.viaduct("export", world.dir).wait() == 0, world.story()
     assert torch.equal(scale_of(world), torch.tensor([3.0]))
+
+
+def test_named_files_reach_the_registry(workspace):
+    world = world_of(workspace)
+    world.completed()
+    give(workspace, keys='"files": ["best.pt"]')
+    assert world.viaduct("export", world.dir, "export.script=../gives.py",
+                         "export.to=[onnx]").wait() == 0, world.story()
+    done = harness.viaduct("models", "register", world.dir, "--registry", workspace / "models")
+    assert done.returncode == 0, done.stderr
+    for folder in world.dir / "export/float", *(workspace / "models/store").glob("*/1"):
+        (extras,) = folder.rglob("extras")
+        assert sorted(path.name for path in extras.iterdir()) == ["best.pt", "values.safetensors"]
+        assert (extras / "best.pt").read_bytes() == (world.site("a") / "out/best.pt").read_bytes()
+    assert [*(workspace / "models/store").glob("*/1")]
+
+
+def test_a_failed_export_costs_neither_the_training_nor_an_earlier_export(workspace, tools):
+    def contents(*folders):
+        return {path: path.read_bytes() for folder in folders for path in folder.rglob("*")
+                if path.is_file()}
+
+    world = world_of(workspace, "ema", checkpoint={"to": ["rclone://disk/run"]})
+    give(workspace)
+    tools("store")
+    world.failed("export.script=../gives.py", RCLONE_CONFIG_DISK_TYPE="alias",
+                 RCLONE_CONFIG_DISK_REMOTE=str(workspace / "store"))
+    assert [*(workspace / "store").rglob("step-00000002*")]
+    saves = contents(world.dir / "ckpt", world.site("a") / "out")
+    give(workspace, keys='"weights": ":ema"')
+    assert world.viaduct("export", world.dir).wait() == 0, world.story()
+    assert scale_of(world) == 3 and harness.report(world.dir)["status"] == "completed"
+    exported = contents(world.dir / "export/float", world.dir / "export/card")
+    for line, keys, code in (("", "", 3), ("", '"files": ["none"]', 3),
+                             ("import os; os.abort()", "", 75)):
+        give(workspace, line, keys)
+        assert world.viaduct("export", world.dir).wait() == code, world.story()
+        assert contents(world.dir / "export/float", world.dir / "export/card") == exported
+        assert contents(world.dir / "ckpt", world.site("a") / "out") == saves
+        assert harness.report(world.dir)["status"] == "completed"

@@ -19,9 +19,17 @@ import torch.distributed.checkpoint as dcp
 from torch import nn
 
 from viaduct.compress.needs import ExportError
-from viaduct.world.export import choice, first_save, own_loading, source, stage
+from viaduct.world.export import choice, doubts, first_save, own_loading, source
 from viaduct.world.export.files import publish
-from viaduct.world.export.saves import distributed, groups, pickles, tensors, torch_save
+from viaduct.world.export.saves import (
+    distributed,
+    entries,
+    extras,
+    groups,
+    pickles,
+    tensors,
+    torch_save,
+)
 
 TRIES = 30000 if harness.FULL else 1000
 FORMS = [{}, {"_use_new_zipfile_serialization": False}, {"pickle_protocol": 5}]
@@ -44,21 +52,27 @@ def groups_in(saved):
             raise ValueError(f"{name} is missing")
         return window(saved[name])
 
-    save = distributed.Save(open_file) if isinstance(saved, dict) else torch_save.Save(
-        window(saved))
-    return groups.find(save.root, save.tensor)
+    save = distributed.Save(".metadata", saved, open_file) if isinstance(
+        saved, dict) else torch_save.Save(window(saved))
+    return groups.find(save.root)
+
+
+def beside(found, entry):
+    """The values that go into the export with that entry, and the entries that do not."""
+    kept, left_out = extras.beside(found, groups.below(found, entry))
+    return {name: each.tolist() for name, each in safetensors.torch.load(
+        converted(kept)).items()}, left_out
 
 
 def converted(taken, saved_bytes=0):
     tensors.check(taken, saved_bytes)
-    file = io.BytesIO()
-    tensors.write(taken, file)
-    return file.getvalue()
+    return b"".join(tensors.encoded(taken))
 
 
 def weights_in(saved, entry=None):
     chosen = choice.Saved("last.pt", "bare", choice.Written(1, 1), True, entry)
-    return safetensors.torch.load(converted(choice.choose_entry(chosen, groups_in(saved))))
+    return safetensors.torch.load(converted(choice.choose_entry(chosen, groups_in(saved),
+                                                                entries.Layout())))
 
 
 def assert_same(found, expected):
@@ -81,7 +95,9 @@ def trained():
 @pytest.mark.parametrize("form", FORMS)
 def test_each_type_and_view_has_its_bits(form):
     flat = torch.randn(60) * 9
-    types = [name for name in tensors.WIDTHS if "float8" not in name or form != FORMS[1]]
+    # The old format cannot store the newer types, and safetensors.torch cannot load the newest.
+    types = [name for name in tensors.WIDTHS if "e8m0" not in name and (
+        form != FORMS[1] or not name.startswith(("float8", "uint16", "uint32", "uint64")))]
     marked = torch.randn(2, 2)
     marked.note = "an attribute"
     state = {**{name: flat.to(getattr(torch, name)) for name in types},
@@ -105,8 +121,7 @@ def test_the_weights_are_found_among_other_entries(form):
                    "whole": optimizer, "random": torch.get_rng_state(), "loss": torch.tensor(1.0),
                    "norm": {"mean": torch.ones(3)}, "std": torch.ones(3)}, **form)
     assert_same(weights_in(data), model.state_dict())
-    found = groups_in(data)
-    assert groups.left_out(found, groups.below(found, "state.net")) == ["std", "norm"]
+    assert beside(groups_in(data), "state.net") == ({"std": [1] * 3, "norm.mean": [1] * 3}, [])
 
 
 @pytest.mark.parametrize("form", FORMS)
@@ -121,7 +136,7 @@ def test_a_module_that_was_saved_whole_gives_its_state(form):
 def test_a_second_model_needs_a_choice(average):
     state, other = (trained()[0].state_dict(prefix="model.") for _ in range(2))
     data = dumped({"state_dict": state, "ema": average(other)})
-    with pytest.raises(ExportError, match=r"several models: ':ema(.shadow)?', ':state_dict'"):
+    with pytest.raises(ExportError, match=r"one of ':ema(.shadow)?', ':state_dict'"):
         weights_in(data)
     with pytest.raises(ExportError, match="no entry 'state'"):
         weights_in(data, "state")
@@ -134,7 +149,7 @@ def test_a_model_named_opt_is_not_taken_for_an_optimizer():
     model, optimizer = trained()
     state = model.state_dict()
     assert_same(weights_in(dumped({"net": state, "opt": optimizer.state_dict()})), state)
-    with pytest.raises(ExportError, match="several models: ':opt_model', ':teacher'"):
+    with pytest.raises(ExportError, match="one of ':opt_model', ':teacher'"):
         weights_in(dumped({"opt_model": state, "teacher": trained()[0].state_dict()}))
 
 
@@ -241,7 +256,17 @@ def test_no_code_of_a_save_runs(tmp_path, monkeypatch):
     b"Nr\xff\xff\xff\x7f.", b"]q\x00" + b"h\x00h\x00\x86q\x00" * 200 + b"."],
     ids=["deep", "far memo", "doubling"])
 def test_a_pickle_of_an_extreme_shape_is_read(data):
-    assert groups.find(pickles.load(window(data)), lambda node: None) == []
+    assert groups.find(pickles.load(window(data))) == []
+
+
+@pytest.mark.parametrize("nested", [
+    lambda depth: b"]" * depth + b"a" * (depth - 1), lambda depth: b"(" * depth + b"l" * depth,
+    lambda depth: b"N" + b"\x85" * depth], ids=["lists", "marks", "tuples"])
+def test_a_save_may_be_nested_up_to_a_limit(nested):
+    assert groups.find(pickles.load(window(nested(pickles.DEPTH_MAX) + b"."))) == []
+    for depth in pickles.DEPTH_MAX + 5, 100_000:
+        with pytest.raises(ValueError, match="nested more than 1000 levels"):
+            groups.find(pickles.load(window(nested(depth) + b".")))
 
 
 def test_a_pickle_has_limits(monkeypatch):
@@ -347,26 +372,27 @@ def test_a_normalizer_beside_the_save_is_named(text, named):
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_a_normalizer_inside_the_save_is_named(form):
+def test_a_normalizer_inside_the_save_is_kept(form):
     state = trained()[0].state_dict()
     data = dumped({"model": state, "mean": numpy.ones(3), "scaler": {"std": torch.ones(1, 3)},
                    "fitted": argparse.Namespace(scale=numpy.ones(3, "f4")),
                    "random": numpy.random.get_state(), "loss": numpy.float64(1),
-                   "grad_scaler": {"scale": 2.0}, "optimizer": [numpy.ones(3)]}, **form)
+                   "grad_scaler": torch.amp.GradScaler("cpu").state_dict(),
+                   "optimizer": [numpy.ones(3)]}, **form)
     assert_same(weights_in(data), state)
-    found = groups_in(data)
-    assert groups.left_out(found, groups.below(found, "model")) == ["mean", "scaler", "fitted"]
+    assert beside(groups_in(data), "model") == (
+        {"mean": [1] * 3, "scaler.std": [[1] * 3], "fitted.scale": [1] * 3}, [])
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_a_learned_scalar_beside_the_weights_is_named(form):
+def test_a_learned_scalar_beside_the_weights_is_kept(form):
     found = groups_in(dumped({
         "model": trained()[0].state_dict(), "logit_scale": torch.tensor(2.6), "step": 9,
         "loss_weight": nn.Parameter(torch.tensor(0.5)), "loss": torch.tensor(0.1),
         "head": {"temperature": torch.tensor(0.07)}, "scaler": {"mean": torch.tensor(0.1)}},
         **form))
-    assert groups.left_out(found, groups.below(found, "model")) == [
-        "logit_scale", "loss_weight", "head", "scaler"]
+    assert beside(found, "model") == (pytest.approx(
+        {"logit_scale": 2.6, "loss_weight": 0.5, "head.temperature": 0.07, "scaler.mean": 0.1}), [])
 
 
 @pytest.mark.parametrize("form", FORMS)
@@ -381,14 +407,14 @@ def test_an_ordinary_save_leaves_nothing_out(form):
         "scheduler": torch.optim.lr_scheduler.StepLR(optimizer, 1).state_dict(),
         "callbacks": {"ModelCheckpoint": {"kth_value": one, "best_k_models": {"a.ckpt": one}}}},
         **form))
-    assert groups.left_out(found, groups.below(found, "model")) == []
+    assert beside(found, "model") == ({}, [])
 
 
 class InMemory(source.Source):
     """Of PATH: (STEP, BYTES)."""
 
     def __init__(self, saves):
-        self.saves, self._groups, self._windows = saves, {}, {}
+        self.saves, self._groups, self._windows, self._archives = saves, {}, {}, {}
         self.files = {path: choice.Written(step, 0) for path, (step, _) in saves.items()}
         self.copy = types.SimpleNamespace(entries={
             path: window(data) for path, (_, data) in saves.items()})
@@ -407,13 +433,22 @@ def test_a_final_save_equals_the_checkpoint_with_its_weights():
         InMemory({**saves, "model.pt": (9, dumped(trained()[0]))}).choose(None, True)
 
 
-@pytest.mark.parametrize(("path", "step", "warns"), [
+def doubt_about(saves, **options):
+    try:
+        doubts.settled(saves, options, True, [])
+    except ExportError as why:
+        return str(why)
+    return ""
+
+
+@pytest.mark.parametrize(("path", "step", "stops"), [
     ("final/model.pkl", 9, True), ("final.onnx", 9, True), ("final.onnx", 4, False),
     ("final/predictions.pkl", 9, False), ("model_config.yaml", 9, False)])
-def test_a_later_model_in_an_unread_format_gives_a_warning(path, step, warns):
+def test_a_later_model_in_an_unread_format_needs_a_choice(path, step, stops):
     saves = InMemory({"step4.pt": (4, dumped(trained()[0])), path: (step, b"other")})
-    said = stage._doubt(saves.choose(None, True), {}, saves, [])
-    assert f"and not {path}. It cannot read" in said if warns else not said
+    said = doubt_about(saves)
+    assert f"may be step4.pt or {path}." in said if stops else not said
+    assert not doubt_about(saves, weights="step4.pt")
 
 
 def layer(kind):
@@ -421,41 +456,36 @@ def layer(kind):
     return dumped({f"layers.{kind[0]}.weight": torch.full((2, 2), float(kind[1]))})
 
 
-def exported(tmp_path, monkeypatch, text, **options):
-    """Of words PATH:STEP:LAYER. Returns the warning."""
-    saves = InMemory({path: (each.step, layer(each.content) if each.content else b"PK")
-                      for path, each in listing(text).items()})
-    for entry in saves.copy.entries.values():
-        entry.kind = "file"
-    monkeypatch.setattr(stage.files, "unpack", lambda *_: (tmp_path, []))
-    return stage.take_weights({"dir": tmp_path, "step": 9}, options, saves, set()).doubt
+def exported(text, **options):
+    """Of words PATH:STEP:LAYER. Returns the refusal."""
+    return doubt_about(InMemory({path: (each.step, layer(each.content) if each.content else b"PK")
+                                 for path, each in listing(text).items()}), **options)
 
 
 @pytest.mark.parametrize(("text", "named", "other"), [
     ("ckpt_0.pt:9:01 ckpt_1.pt:9:11", None, "ckpt_1.pt"),
     ("stage0.pt:8:01 stage1.pt:9:11", None, "stage0.pt"),
     ("tp0/model.pt:9:01 tp1/model.pt:9:01 tp2/model.pt:9:02", "tp0", "tp2/model.pt")])
-def test_one_part_of_a_model_gives_a_warning(tmp_path, monkeypatch, text, named, other):
-    said = exported(tmp_path, monkeypatch, text, weights=named)
-    assert f"and {other} has other weights. {choice.JOIN_PARTS}." in said
+def test_one_part_of_a_model_is_refused(text, named, other):
+    said = exported(text, weights=named)
+    assert f"because {other} has other weights" in said and choice.JOIN_PARTS in said
 
 
 @pytest.mark.parametrize(("text", "named"), [
     ("rank0.pt:9:01 rank1.pt:9:01", None), ("epoch1.pt:9:01 epoch2.pt:9:02", None),
     ("model_8.pt:8:01 model_9.pt:9:02", None), ("stage1.pt:4:01 stage2.pt:9:11", None),
     ("best.pt:9:01 last.pt:9:02", "best.pt"), ("step8.pt:8:01 step9.pt:9:", "step8.pt")])
-def test_replicas_and_earlier_saves_are_no_parts(tmp_path, monkeypatch, text, named):
-    assert exported(tmp_path, monkeypatch, text, weights=named) == ""
+def test_replicas_and_earlier_saves_are_no_parts(text, named):
+    assert exported(text, weights=named) == ""
 
 
-def test_the_model_of_the_user_decides_whether_a_save_is_whole(tmp_path, monkeypatch):
-    assert exported(tmp_path, monkeypatch, "net0.pt:9:01 net1.pt:9:11", weights="net0.pt",
-                    model=nn.Linear(2, 2)) == ""
+def test_the_model_of_the_user_decides_whether_a_save_is_whole():
+    assert exported("net0.pt:9:01 net1.pt:9:11", weights="net0.pt", model=nn.Linear(2, 2)) == ""
 
 
-def test_the_files_of_several_ranks_are_refused_with_the_way_to_join_them(tmp_path, monkeypatch):
-    with pytest.raises(ExportError, match="rank0.pt, rank1.pt.*parts of one model"):
-        exported(tmp_path, monkeypatch, "rank0.pt:9:01 rank1.pt:9:11")
+def test_the_files_of_several_ranks_are_refused_with_the_way_to_join_them():
+    said = exported("rank0.pt:9:01 rank1.pt:9:11")
+    assert "rank0.pt, rank1.pt" in said and choice.JOIN_PARTS in said
 
 
 def test_an_unreadable_pickle_does_not_fail_the_export_of_safetensors():

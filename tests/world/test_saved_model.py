@@ -3,7 +3,6 @@
 tests/long/test_saved_models.py has models of transformers, a hub, a key and a server.
 """
 import hashlib
-import json
 import math
 import struct
 from pathlib import Path
@@ -18,7 +17,7 @@ from world.runs import World
 from viaduct import safetensors_header
 from viaduct.compress import finite
 from viaduct.compress.needs import ExportError
-from viaduct.world.export import choice, files, outlook
+from viaduct.world.export import choice, outlook
 
 SAVES = """
 import json, os, pathlib, struct, sys
@@ -314,12 +313,3 @@ def test_an_export_does_not_drop_the_pooling_unasked() -> None:
     with pytest.raises(ExportError, match="the module 1_Pooling"):
         choice.choose(saved, None, True)
     assert choice.choose(saved, ".", True).kind == "pretrained"
-
-
-@pytest.mark.parametrize("shard", ["../other.safetensors", "absent", "short", 3])
-def test_a_damaged_save_is_refused(tmp_path: Path, shard: object) -> None:
-    head = json.dumps({"w": {"dtype": "F32", "shape": [1], "data_offsets": [0, 4]}}).encode()
-    (tmp_path / "short").write_bytes(len(head).to_bytes(8, "little") + head)
-    (tmp_path / f"m{choice.INDEX}").write_text(json.dumps({"weight_map": {"w": shard}}))
-    with pytest.raises(ExportError, match="incomplete or damaged"):
-        files.as_one_file(choice.Saved(f"m{choice.INDEX}", "bare", choice.Written(1, 1)), tmp_path)

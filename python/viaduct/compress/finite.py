@@ -142,15 +142,19 @@ def check(weights: Path, is_adapter: bool = False, has_diverged: bool = False) -
 
     has_diverged: the training has seen its weights become NaN before this save.
     """
-    found: dict[str, Counts] = {}
     with weights.open("rb") as file:
-        header = safetensors_header.decode(file.read)
-        for name, tensor in _floats(header).items():
-            found[name] = _count(file, tensor)
-            is_trained = is_adapter or bool(PARAMETER.search(name))
-            if (has_diverged and found[name].nan) or _is_broken(name, found[name], header.tensors,
-                                                                is_trained):
-                raise _broken(name)
+        return check_file(file, is_adapter, has_diverged)
+
+
+def check_file(file: BinaryIO, is_adapter: bool, has_diverged: bool) -> str | None:
+    found: dict[str, Counts] = {}
+    header = safetensors_header.decode(file.read)
+    for name, tensor in _floats(header).items():
+        found[name] = _count(file, tensor)
+        is_trained = is_adapter or bool(PARAMETER.search(name))
+        if (has_diverged and found[name].nan) or _is_broken(name, found[name], header.tensors,
+                                                            is_trained):
+            raise _broken(name)
     # One placeholder may be larger than the model, and small ones may outnumber its tensors.
     nans = [each.nan for each in found.values() if each.nan]
     if 2 * len(nans) > len(found) and 2 * sum(nans) > sum(each.total for each in found.values()):

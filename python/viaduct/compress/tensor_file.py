@@ -9,7 +9,8 @@ import torch
 
 from .. import safetensors_header
 
-DTYPES = {code: getattr(torch, name) for name, code in safetensors_header.TYPES.items()}
+DTYPES = {code: getattr(torch, name) for name, code in safetensors_header.ALL_TYPES.items()
+          if hasattr(torch, name)}
 
 
 def load_file(path: str) -> dict[str, torch.Tensor]:

@@ -228,8 +228,8 @@ def _export(request: dict[str, Any], options: dict[str, Any], opened: set[str]) 
     if teacher.taken.left_out:
         say("leaves out what the program has saved beside the weights: "
             + choice.counted(teacher.taken.left_out))
-    return {**answer, "base_model": models.base_name(saved),
-            **({"warning": teacher.taken.doubt} if teacher.taken.doubt else {})}
+    files.add_extras(teacher.taken.weights, top, answer)
+    return {**answer, "base_model": models.base_name(saved)}
 
 
 def main() -> int:

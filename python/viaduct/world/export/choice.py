@@ -9,10 +9,10 @@ from collections.abc import Collection, Mapping
 from typing import Callable, NamedTuple
 
 from ...compress.needs import ExportError
-from .saves import groups
-from .saves.distributed import METADATA, SHARDS
-from .saves.groups import NO_MODEL, TRAINING_STATE
+from .saves import distributed, entries, groups, safe
+from .saves.distributed import FIRST_OF_RANKS, METADATA, SHARDS
 from .saves.tensors import Tensor
+from .saves.words import NO_MODEL, TRAINING_STATE
 
 SUFFIX, INDEX = ".safetensors", ".safetensors.index.json"
 ADAPTER = "adapter_model.safetensors"
@@ -38,25 +38,43 @@ class Written(NamedTuple):
     content: str = ""
 
 
-def is_shard(path: str, folder: str) -> bool:
-    """Of the distributed checkpoint in that folder."""
-    return path.endswith(SHARDS) and posixpath.dirname(path) == folder
+def is_part(path: str, of: str) -> bool:
+    """Whether the file is one of the further files of the save that begins with the file `of`."""
+    (folder, name), (its_folder, first) = posixpath.split(path), posixpath.split(of)
+    if folder != its_folder:
+        return False
+    if first in (METADATA, FIRST_OF_RANKS):
+        return name.endswith(SHARDS) or bool(distributed.OF_RANK.fullmatch(name))
+    if safe.OF_RANK.fullmatch(first):
+        return bool(safe.OF_RANK.fullmatch(name))
+    return first.endswith(INDEX) and SHARD.sub(INDEX, name) == first
+
+
+def has_parts(path: str) -> bool:
+    name = posixpath.basename(path)
+    return name in (METADATA, FIRST_OF_RANKS) or name.endswith(INDEX) or bool(
+        safe.OF_RANK.fullmatch(name))
+
+
+def _written(path: str, files: Mapping[str, Written]) -> Written:
+    parts = [files[each] for each in files if is_part(each, path)] if has_parts(path) else []
+    return max([files[path], *parts])
 
 
 class Saved(NamedTuple):
-    path: str       # of the file with the weights, or of the index of its shards
+    path: str       # of the file with the weights, or of the index or the first of its shards
     kind: str       # "adapter", "pretrained" or "bare"
     written: Written
     is_pickled: bool = False
     entry: str | None = None    # the part of the file that the user has named
+    named_path: str = ""        # empty if the user has left the file to the export
 
     @property
     def folder(self) -> str:
         return posixpath.dirname(self.path)
 
     def holds_weights(self, path: str) -> bool:
-        return self.path in (path, SHARD.sub(INDEX, path)) or (
-            posixpath.basename(self.path) == METADATA and is_shard(path, self.folder))
+        return path == self.path or is_part(path, self.path)
 
     def needs(self, path: str) -> bool:
         folder, name = posixpath.split(path)
@@ -71,12 +89,10 @@ def _saved(path: str, files: Mapping[str, Written]) -> Saved:
     kind = "bare"
     if name == ADAPTER and posixpath.join(folder, "adapter_config.json") in files:
         kind = "adapter"
-    elif name in (f"model{SUFFIX}", f"model{INDEX}") and posixpath.join(
-            folder, "config.json") in files:
+    elif (name in (f"model{SUFFIX}", f"model{INDEX}") or safe.OF_RANK.fullmatch(name)) and (
+            posixpath.join(folder, "config.json") in files):
         kind = "pretrained"
-    shards = [files[each] for each in files
-              if SHARD.sub(INDEX, each) == path] if path.endswith(INDEX) else []
-    return Saved(path, kind, max([files[path], *shards]))
+    return Saved(path, kind, _written(path, files))
 
 
 def _listed(paths: list[str], most: int = 4) -> str:
@@ -134,9 +150,8 @@ def _pickled(path: str, files: Mapping[str, Written]) -> Saved:
     folder, name = posixpath.split(path)
     kind, config = {"pytorch_model.bin": ("pretrained", "config.json"),
                     "adapter_model.bin": ("adapter", "adapter_config.json")}.get(name, ("bare", ""))
-    shards = [files[each] for each in files if is_shard(each, folder)] if name == METADATA else []
     return Saved(path, kind if posixpath.join(folder, config) in files else "bare",
-                 max([files[path], *shards]), is_pickled=True)
+                 _written(path, files), is_pickled=True)
 
 
 def _newest_with_weights(found: list[Saved], has_weights: Callable[[str], bool]) -> list[Saved]:
@@ -160,8 +175,23 @@ def _is_trained(each: Saved, has_steps: bool) -> bool:
 
 
 def _safetensors(files: Mapping[str, Written]) -> list[Saved]:
-    return [_saved(each, files) for each in files
-            if each.endswith((SUFFIX, INDEX)) and not SHARD.search(each)]
+    of_ranks = {posixpath.dirname(each): each for each in sorted(
+        (each for each in files if safe.OF_RANK.fullmatch(posixpath.basename(each))), reverse=True)}
+    whole = [each for each in files if each.endswith((SUFFIX, INDEX)) and not SHARD.search(each)]
+    return [_saved(each, files) for each in [*whole, *of_ranks.values()]]
+
+
+def _of_pair(found: list[Saved], names_base: Callable[[Saved], bool]) -> list[Saved]:
+    """Of an adapter and a whole model, which may be the merged one or a copy of the base.
+
+    The adapter is the trained model in both cases, but only with its base.
+    """
+    if sorted(each.kind for each in found) != ["adapter", "pretrained"]:
+        return found
+    adapter, whole = sorted(found, key=lambda each: each.kind)
+    if names_base(adapter):
+        return [adapter]
+    return [whole] if "merge" in whole.folder.lower() else found
 
 
 def has_safetensors(files: Mapping[str, Written], has_steps: bool) -> bool:
@@ -170,7 +200,8 @@ def has_safetensors(files: Mapping[str, Written], has_steps: bool) -> bool:
 
 def choose(files: Mapping[str, Written], named: str | None, has_steps: bool,
            has_weights: Callable[[str], bool] = lambda path: False,
-           are_equal: Callable[[str, str], bool] = lambda one, other: False) -> Saved:
+           are_equal: Callable[[str, str], bool] = lambda one, other: False,
+           names_base: Callable[[Saved], bool] = lambda adapter: True) -> Saved:
     """Safetensors come first, and only without them does has_weights look into other files.
 
     named: the user's choice of a file or a folder. has_steps: the run has counted some.
@@ -194,12 +225,12 @@ def choose(files: Mapping[str, Written], named: str | None, has_steps: bool,
             f"{_listed([each.path for each in plain] or list(files))}. The export reads "
             f"safetensors, torch.save and torch.distributed.checkpoint. {how}, or set "
             "`export: null`")
-    first = found[0]
-    if first.is_pickled:
+    if found[0].is_pickled:
+        first, *_ = found = _of_pair(found, names_base)
         is_clear = all(each.written.content == first.written.content != ""
                        or are_equal(first.path, each.path) for each in found[1:])
     else:
-        found = _newest(found)
+        found = _of_pair(_newest(found), names_base)
         is_clear = len(found) == 1
     if not is_clear:
         raise ExportError("the program's last save has several models: "
@@ -209,22 +240,48 @@ def choose(files: Mapping[str, Written], named: str | None, has_steps: bool,
         what = f"weights in {min(weights)}" if weights else f"the module {min(parts)}"
         raise ExportError(f"the model of sentence-transformers also has {what}, "
                           f"which the export would lose. To export one part: {how}")
-    if entry is not None and found[0].path.endswith(INDEX):
-        raise ExportError(f"'{named}' names an entry, but sharded safetensors are exported whole")
-    return found[0] if entry is None else found[0]._replace(entry=entry, kind="bare")
+    return found[0]._replace(entry=entry, named_path=path or "",
+                             kind=found[0].kind if entry is None else "bare")
 
 
-def choose_entry(saved: Saved, found: Collection[groups.Group]) -> dict[str, Tensor]:
-    """The weights inside a save."""
-    models = groups.candidates(found) if saved.is_pickled else list(found)
-    if saved.entry is None and len(models) == 1:
-        return models[0].tensors
-    if saved.entry is not None and (taken := groups.below(found, saved.entry)):
-        return taken
-    entries = [f"':{each.entry}'" for each in models]
-    what = "several models" if saved.entry is None else f"no entry '{saved.entry}', but"
-    raise ExportError(f"{saved.path} has {what}: {_listed(entries, 8)}. Let export.script return "
-                      f'one of them, as in {{"weights": ":{min(each.entry for each in models)}"}}')
+def _choices(saved: Saved, fitting: list[str]) -> str:
+    """Without a path they also hold for later saves."""
+    listed = _listed([f"'{saved.named_path}:{each}'" for each in fitting], 8)
+    example = f'{{"weights": "{saved.named_path}:{min(fitting)}"}}'
+    return f"one of {listed}, as in {example}" if fitting[1:] else example
+
+
+def _proposal(saved: Saved, found: Collection[groups.Group], own: entries.Layout) -> str:
+    """It names only entries that load."""
+    if fitting := entries.loadable(found, own):
+        return f"Let export.script return {_choices(saved, fitting)}"
+    return ("No entry has the names and shapes of the model of export.script" if own.shapes else
+            'Let export.script return {"model": MODULE}')
+
+
+def choose_entry(saved: Saved, found: Collection[groups.Group], own: entries.Layout,
+                 beside: Collection[groups.Group] = ()) -> dict[str, Tensor]:
+    """The weights inside a save, under the model's names. beside: see entries.weights_at."""
+    models = groups.candidates(found) if saved.is_pickled or len(found) > 1 else list(found)
+    if saved.entry is None and len(models) != 1:
+        what = f"several models, in {_listed([each.entry or 'its top' for each in models], 8)}"
+        raise ExportError(f"{saved.path} has {what if models else 'no model'}. "
+                          f"{_proposal(saved, found, own)}")
+    entry = models[0].entry if saved.entry is None else saved.entry
+    try:
+        taken = entries.weights_at(found, entry, own, beside)
+    except entries.Unnamed as why:
+        way = ("Let export() load it into the model" if own.shapes else
+               'Let export() also return {"model": MODULE}. Or let it load the list into the model')
+        raise ExportError(f"'{entry}' of {saved.path} is a list, and {why}. {way}, and return "
+                          '{"weights": False}') from None
+    if not taken:
+        raise ExportError(f"{saved.path} has no entry '{entry}'. {_proposal(saved, found, own)}")
+    if taken.keys() - own.shapes.keys() and (inner := entries.inner(found, entry, own)):
+        raise ExportError("the model of export.script is not the saved one: the save has it under "
+                          f"'{min(inner)}'. Return the module around it, or "
+                          f"{_choices(saved, inner)}")
+    return taken
 
 
 def other_part(saved: Saved, files: Mapping[str, Written],
@@ -238,17 +295,17 @@ def other_part(saved: Saved, files: Mapping[str, Written],
         return [{name: each.shape for name, each in group.tensors.items()}
                 for group in groups.candidates(groups_of(path))]
 
-    def is_part(other: Saved) -> bool:
+    def differs(other: Saved) -> bool:
         if other.written.step == saved.written.step and _series(other) != _series(saved):
-            return other.path.endswith(INDEX) or not are_equal(saved.path, other.path)
+            return not are_equal(saved.path, other.path)
         return shapes(other.path) not in ([], shapes(saved.path))
 
     pattern = re.sub(r"\d+", "0", saved.path)
-    for path in sorted(files.keys() - {saved.path}):
+    for path in sorted(each for each in files if not saved.holds_weights(each)):
         # The stages of a pipeline may be one step apart.
         if abs(files[path].step - saved.written.step) <= 1 and re.sub(r"\d+", "0", path) == pattern:
             with contextlib.suppress(ExportError):      # the user may have passed over that file
-                if is_part(Saved(path, "bare", files[path])):
+                if differs(Saved(path, "bare", files[path])):
                     return path
     return None
 
@@ -260,9 +317,21 @@ def left_out(saved: Saved, files: Mapping[str, Written]) -> list[str]:
             re.sub(r"\d+", "0", path) == re.sub(r"\d+", "0", saved.path))
 
     # A distributed checkpoint is a folder, so the program's other files lie beside that.
-    is_folder = posixpath.basename(saved.path) == METADATA
+    is_folder = posixpath.basename(saved.path) in (METADATA, FIRST_OF_RANKS)
     folders = {saved.folder, posixpath.dirname(saved.folder) if is_folder else saved.folder}
     return sorted(path for path in files
                   if posixpath.dirname(path) in folders and not saved.needs(path)
                   and not is_earlier(path) and posixpath.basename(path) not in OF_TRAINER
                   and not TRAINING_STATE.search(posixpath.basename(path)))
+
+
+def named_files(named: Collection[str], files: Collection[str]) -> list[str]:
+    """named: `files` of export(). A folder stands for all files in it."""
+    found = []
+    for name in named:
+        path = posixpath.normpath(name)
+        if not (inside := [each for each in files if f"{each}/".startswith(f"{path}/")]):
+            raise ExportError(f"`files` of export.script names '{name}', but checkpoint.folder "
+                              "has no such file or folder. Give a path relative to that folder")
+        found += inside
+    return sorted(set(found))

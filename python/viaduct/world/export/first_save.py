@@ -11,6 +11,7 @@ import ctypes
 import importlib.util
 import json
 import os
+import posixpath
 import re
 import resource
 import signal
@@ -19,7 +20,7 @@ import sys
 import tempfile
 import threading
 from pathlib import Path
-from typing import Any, Callable
+from typing import Any, BinaryIO, Callable, cast
 
 from ...common import room
 from ...shrink import wishes as shrinking
@@ -93,25 +94,57 @@ def _options(wishes: dict[str, Any]) -> dict[str, Any]:
         return stage.options_of(wishes["file"], wishes["program"])
 
 
-def _try_cuts(source: Any, saved: Any, options: dict[str, Any]) -> None:
-    """Raises what export.shrink would raise for the saved config of a model of transformers."""
+def _described(source: Any, saved: Any) -> Any:
+    """The model of transformers that the files beside the weights describe, without storage."""
     import torch
     import transformers
 
-    from ...shrink.student import cuts_of
-    from .models import TASKS
+    from ...compress.needs import ExportError
+    from . import models
+    if saved.kind == "bare":
+        raise ExportError(models.NO_CONFIG)
     if saved.kind == "adapter":
         adapter = source.settings(saved, "adapter_config.json")
-        config = transformers.AutoConfig.from_pretrained(adapter["base_model_name_or_path"],
-                                                         trust_remote_code=False)
-        name = TASKS.get(adapter.get("task_type"), "AutoModel")
+        if not (base := adapter.get("base_model_name_or_path")):
+            raise ExportError(models.NO_BASE)
+        config = transformers.AutoConfig.from_pretrained(base, trust_remote_code=False)
+        name = models.TASKS.get(adapter.get("task_type"), "AutoModel")
     else:
         said = source.settings(saved, "config.json")
-        config, name = transformers.AutoConfig.for_model(**said), said["architectures"][0]
+        name = models.class_name(said, posixpath.join(saved.folder, "modules.json") in source.files)
+        config = transformers.AutoConfig.for_model(**said)
     kind = getattr(transformers, name)
     with torch.device("meta"):
-        model = getattr(kind, "from_config", kind)(config)
-    cuts_of(model, shrinking.from_environment(), options.get("student"))
+        return getattr(kind, "from_config", kind)(config)
+
+
+def _try(source: Any, options: dict[str, Any], formats: list[str]) -> None:
+    """Raises what the export would raise. The slowest check is the last, since time is limited."""
+    from ...compress import finite
+    from . import doubts
+    from .saves import entries, tensors
+    from .source import naming
+
+    model, shrinks = options.get("model"), os.environ.get(shrinking.VARIABLE)
+    saved = doubts.settled(source, options, True, read=[])     # that needs the model's values
+    weights = source.weights(saved, entries.layout_of(model))
+    if model is not None:       # the trial has tried the rest with it
+        if saved.kind != "adapter":
+            from .models import try_shapes
+            try_shapes(model, weights.tensors)
+    elif shrinks:
+        from ...shrink.student import cuts_of
+        cuts_of(_described(source, saved), shrinking.from_environment(), options.get("student"))
+    elif "eval" in options or formats:
+        with contextlib.suppress(OSError, ValueError):      # the base may need a download
+            _described(source, saved)
+    readable = {name: each for name, each in weights.tensors.items() if not each.problem}
+    with naming(saved.path):
+        file = tensors.Stream(tensors.encoded(readable))
+        finite.check_file(cast(BinaryIO, file), saved.kind == "adapter", has_diverged=False)
+        file.seek(sys.maxsize)
+        tensors.Stream(tensors.encoded(weights.extras)).seek(sys.maxsize)
+    source.verify(saved)
 
 
 def problem(folder: str, wishes: dict[str, Any]) -> str | None:
@@ -123,28 +156,23 @@ def problem(folder: str, wishes: dict[str, Any]) -> str | None:
     source = Source(folder)
     written = {path: entry for path, entry in source.copy.entries.items()
                if entry.step and entry.kind == "file"}
-    has_tensors = any(path.endswith(choice.SUFFIX) or source.has_tensors(path) for path in written)
+    try:
+        has_tensors = any(path.endswith(choice.SUFFIX) or source.has_tensors(path)
+                          for path in written)
+    except ExportError:     # the choice decides whether that file matters
+        has_tensors = True
     if not has_tensors and not any(entry.size_bytes >= SAVE_BYTES and OTHER_SAVE.search(path)
                                    for path, entry in written.items()):
         return None
     with own_loading.opened_files() as opened:
         options = _options(wishes)
-    named, model = options.get("weights"), options.get("model")
+    named = options.get("weights")
     try:
-        if named is False or (named is None and own_loading.saves_among(opened, source)):
+        read = own_loading.saves_among(opened, source) if named is None and (
+            "model" in options) else []
+        if named is False or (read and not choice.has_safetensors(source.files, True)):
             return ""
-        own = () if model is None else model.state_dict()
-        saved = source.choose(named, True, own)
-        if saved.kind == "bare" and not saved.path.endswith(choice.INDEX):
-            weights = source.weights(saved, own)
-            if model is not None:
-                from .models import try_shapes
-                try_shapes(model, weights.tensors)
-        if os.environ.get(shrinking.VARIABLE) and model is None:    # else the trial has tried it
-            from .models import NO_CONFIG
-            if saved.kind == "bare":
-                return NO_CONFIG
-            _try_cuts(source, saved, options)
+        _try(source, options, wishes.get("formats", "").split())
     except choice.NoModel as why:
         # A named file may be one that the program writes at its end.
         return "" if named or has_tensors else str(why)

@@ -20,6 +20,7 @@ from .saves.tensors import Tensor
 GIVE_MODEL = ('Write a file whose function export() returns {"model": MODULE, "eval": DATA}, and '
               "run `viaduct export RUN export.script=FILE.py`")
 NO_CONFIG = f"the program has saved weights without a config.json. {GIVE_MODEL}"
+NO_BASE = f"the adapter does not name its base model. {GIVE_MODEL}"
 TASKS = {"CAUSAL_LM": "AutoModelForCausalLM", "SEQ_2_SEQ_LM": "AutoModelForSeq2SeqLM",
          "SEQ_CLS": "AutoModelForSequenceClassification", "FEATURE_EXTRACTION": "AutoModel",
          "TOKEN_CLS": "AutoModelForTokenClassification",
@@ -38,8 +39,7 @@ def _fill(model: torch.nn.Module, tensors: Mapping[str, torch.Tensor]) -> None:
         model.load_state_dict({**{name: tied[id(each)] for name, each in own.items()
                                   if id(each) in tied}, **saved})
     except RuntimeError as why:
-        raise ExportError(f"the model of export.script is not the saved one: {_hint(saved, own)}"
-                          f"{why}") from None
+        raise ExportError(f"the model of export.script is not the saved one: {why}") from None
 
 
 @contextlib.contextmanager
@@ -62,16 +62,6 @@ def _paging_out(model: torch.nn.Module, mapped: Mapping[str, torch.Tensor]) -> I
         yield
 
 
-def _hint(saved: Mapping[str, object], own: Mapping[str, object]) -> str:
-    """As for the network inside a LightningModule."""
-    first = next(iter(own), "")
-    for prefix in (name.removesuffix(first) for name in saved if name.endswith(f".{first}")):
-        if all(prefix + name in saved for name in own):
-            return (f"the save has it under '{prefix[:-1]}'. Return the module around it, or "
-                    'name that entry, as in {"weights": ":state_dict.model"}. ')
-    return ""
-
-
 def try_shapes(model: torch.nn.Module, saved: Mapping[str, Tensor]) -> None:
     """Raises what the loading would raise, without reading the values."""
     try:
@@ -91,7 +81,7 @@ def _base(folder: Path, saved: dict[str, torch.Tensor]) -> Any:
     import transformers
     name = base_name(folder)
     if not name:
-        raise ExportError(f"the adapter does not name its base model. {GIVE_MODEL}")
+        raise ExportError(NO_BASE)
     task = json.loads((folder / "adapter_config.json").read_bytes()).get("task_type")
     try:
         config = transformers.AutoConfig.from_pretrained(name, trust_remote_code=False)
@@ -124,6 +114,18 @@ def _with_adapter(base: Any, weights: Path) -> torch.nn.Module:
     return model
 
 
+def class_name(config: dict[str, Any], has_modules: bool) -> str:
+    """Of a folder of transformers. has_modules: it has a modules.json."""
+    if has_modules:
+        raise ExportError("the model of sentence-transformers has further modules, such as its "
+                          f"pooling, which the export would lose. {GIVE_MODEL}")
+    import transformers
+    names: list[str] = config.get("architectures") or [""]
+    if not hasattr(transformers, names[0]):
+        raise ExportError(f"config.json names no class of transformers. {GIVE_MODEL}")
+    return names[0]
+
+
 def load(kind: str, weights: Path, given: torch.nn.Module | None) -> torch.nn.Module:
     """given: by export.script. For an adapter, it is the base model."""
     if kind == "adapter":
@@ -135,13 +137,8 @@ def load(kind: str, weights: Path, given: torch.nn.Module | None) -> torch.nn.Mo
         return given
     if kind == "bare":
         raise ExportError(NO_CONFIG)
-    if weights.with_name("modules.json").exists():
-        raise ExportError("the model of sentence-transformers has further modules, such as its "
-                          f"pooling, which the export would lose. {GIVE_MODEL}")
-    import transformers
-    names = json.loads(weights.with_name("config.json").read_bytes()).get("architectures") or [""]
-    if not hasattr(transformers, names[0]):
-        raise ExportError(f"config.json names no class of transformers. {GIVE_MODEL}")
+    class_name(json.loads(weights.with_name("config.json").read_bytes()),
+               weights.with_name("modules.json").exists())
     return pretrained.load(weights.parent, "auto")      # type: ignore[no-any-return]
 
 

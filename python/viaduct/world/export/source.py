@@ -2,30 +2,29 @@
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import io
 import itertools
-import json
 import posixpath
 from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from ... import safetensors_header
 from ...compress.needs import ExportError
 from ..folder.files import stored
 from . import choice
 from .copy_file import CopyFile, Decrypter
-from .saves import distributed, groups, tensors, torch_save
+from .saves import distributed, entries, extras, groups, safe, tensors, torch_save, words
 from .saves.pickles import Window
 from .saves.tensors import Tensor
 
-_DTYPES = {code: name for name, code in safetensors_header.TYPES.items()}
+NORMALIZER_BYTES_MAX = 64 << 20     # of a file that goes into the export without being named
 
 
 class Weights(NamedTuple):
     tensors: dict[str, Tensor]
-    left_out: list[str]     # as PATH:ENTRY
+    extras: dict[str, Tensor]       # what belongs to the model, but not to its state
+    left_out: list[str]             # as PATH or PATH:ENTRY
+    is_file: bool                   # the saved file has exactly these tensors, and can be copied
 
 
 @contextlib.contextmanager
@@ -37,17 +36,6 @@ def naming(path: str) -> Iterator[None]:
                           'export.script return {"weights": PATH}') from None
 
 
-def _safetensors(window: Window) -> list[groups.Group]:
-    def of(entry: safetensors_header.Entry) -> Tensor:
-        if entry.dtype not in _DTYPES:
-            return tensors.unreadable(f"has the type {entry.dtype}")
-        return Tensor(_DTYPES[entry.dtype], entry.shape,
-                      lambda: tensors.blocks(window.part(entry.offset, entry.size_bytes)))
-
-    header = safetensors_header.decode(window.read)
-    return [groups.Group("", {name: of(each) for name, each in header.tensors.items()}, False)]
-
-
 class Source:
     def __init__(self, folder: str) -> None:
         self.copy = stored.Copy(Path(folder))
@@ -56,6 +44,7 @@ class Source:
         self._decrypter = Decrypter()
         self._windows: dict[str, Window] = {}
         self._groups: dict[str, list[groups.Group]] = {}
+        self._archives: dict[str, torch_save.Save] = {}
 
     def _open(self, path: str) -> Window:
         if path not in self.files:
@@ -67,24 +56,40 @@ class Source:
 
     def _read(self, path: str) -> list[groups.Group]:
         folder, name = posixpath.split(path)
+        parts = [posixpath.basename(each) for each in self.files
+                 if choice.is_part(each, path)] if choice.has_parts(path) else []
+
+        def open_file(name: str) -> Window:
+            return self._open(posixpath.join(folder, name))
+
+        if name.endswith(choice.INDEX):
+            return safe.groups_in(safe.of_index(open_file(name), open_file))
+        if safe.OF_RANK.fullmatch(name):
+            return safe.groups_in(safe.of_ranks(parts, open_file))
         if name.endswith(choice.SUFFIX):
-            return _safetensors(self._open(path))
-        save: distributed.Save | torch_save.Save
-        if name == distributed.METADATA and any(
-                choice.is_shard(each, folder) for each in self.files):
-            save = distributed.Save(lambda name: self._open(posixpath.join(folder, name)))
-        elif not name.endswith(distributed.SHARDS) and torch_save.is_save(
+            return [groups.Group("", safe.File(open_file(name)).tensors)]
+        if any(each.endswith(distributed.SHARDS) for each in parts):
+            return groups.find(distributed.Save(name, parts, open_file).root)
+        if not name.endswith(distributed.SHARDS) and torch_save.is_save(
                 name, self._open(path).read(torch_save.HEAD_BYTES)):
-            save = torch_save.Save(self._open(path))
-        else:
-            self._windows.pop(path, None)       # a folder may have a million other files
-            return []
-        return groups.find(save.root, save.tensor)
+            self._archives[path] = torch_save.Save(self._open(path))
+            return groups.find(self._archives[path].root)
+        self._windows.pop(path, None)       # a folder may have a million other files
+        return []
+
+    def _json(self, path: str) -> Any:
+        with naming(path):
+            return safe.decoded(self._open(path).read(NORMALIZER_BYTES_MAX))
 
     def settings(self, saved: choice.Saved, name: str) -> Any:
         """A JSON file beside the weights."""
-        window = self._open(posixpath.join(saved.folder, name))
-        return json.loads(window.read(window.size_bytes))
+        return self._json(posixpath.join(saved.folder, name))
+
+    def verify(self, saved: choice.Saved) -> None:
+        """Checks the CRCs of those parts of a file of torch.save that nothing has read."""
+        if saved.path in self._archives:
+            with naming(saved.path):
+                self._archives[saved.path].verify()
 
     def groups_of(self, path: str) -> list[groups.Group]:
         """Empty for a file of another format. A damaged save is an error, and not passed over."""
@@ -113,10 +118,7 @@ class Source:
             with naming(path):
                 tensors.check(group.tensors, self._saved_bytes(path))
                 for name in sorted(names, key=names.__getitem__):
-                    tensor, digest = group.tensors[name], hashlib.sha256()
-                    for block in tensor.read():
-                        digest.update(block)
-                    yield entry, names[name], tensor.dtype, tensor.shape, digest.digest()
+                    yield entry, names[name], group.tensors[name].digest()
 
     def _saved_bytes(self, path: str) -> int:
         saved = choice.Saved(path, "bare", self.files[path])
@@ -129,7 +131,25 @@ class Source:
             return groups.has_model(self.groups_of(path), own) if named is None else (
                 self.has_tensors(path))
 
-        return choice.choose(self.files, named, has_steps, has_weights, self.are_equal)
+        def names_base(adapter: choice.Saved) -> bool:
+            return bool(self.settings(adapter, "adapter_config.json").get(
+                "base_model_name_or_path"))
+
+        files = {path: each for path, each in self.files.items() if named is not None
+                 or not (path.endswith(choice.SUFFIX) and self.normalizer(path))}
+        return choice.choose(files, named, has_steps, has_weights, self.are_equal, names_base)
+
+    def normalizer(self, path: str) -> dict[str, Tensor]:
+        """Empty for any other file."""
+        stem, suffix = posixpath.splitext(posixpath.basename(path))
+        if words.may_be_normalizer(stem) and (
+                self.copy.entries[path].size_bytes <= NORMALIZER_BYTES_MAX):
+            with contextlib.suppress(ExportError, ValueError):      # it is then left out, and named
+                found = extras.of_file(stem, groups.find(self._json(path)) if suffix == ".json"
+                                       else self.groups_of(path))
+                tensors.check(found, self.copy.entries[path].size_bytes)
+                return found
+        return {}
 
     def later_model(self, saved: choice.Saved) -> str | None:
         """A model of a later step: a pickle after safetensors, or one in an unread format."""
@@ -143,12 +163,52 @@ class Source:
                      if choice.UNREAD_MODEL.fullmatch(posixpath.basename(path))
                      and not self.is_readable(path)), None)
 
-    def weights(self, saved: choice.Saved, own: Collection[str] = ()) -> Weights:
-        """Not for the index of safetensors' shards. own: the names of the model, if it is known."""
-        found = self.groups_of(saved.path)
-        taken = choice.choose_entry(saved, found)
+    def _beside(self, saved: choice.Saved) -> str | None:
+        """For a file that has only an average: the trained weights of the same save."""
+        stem = posixpath.basename(saved.path).partition(".")[0]
+        if saved.is_pickled and words.AVERAGE.search(f"{stem}.{saved.entry}"):
+            others = {path: each for path, each in self.files.items() if path != saved.path
+                      and each.step == saved.written.step
+                      and posixpath.dirname(path) == saved.folder}
+            with contextlib.suppress(ExportError):
+                return choice.choose(others, None, False, lambda path: groups.has_model(
+                    self.groups_of(path), ()), self.are_equal).path
+        return None
+
+    def weights(self, saved: choice.Saved, own: entries.Layout) -> Weights:
+        found, other = self.groups_of(saved.path), self._beside(saved)
+        beside = self.groups_of(other) if other else []
+        saved_bytes = sum(map(self._saved_bytes, filter(None, [saved.path, other])))
         with naming(saved.path):
-            tensors.check(taken, self._saved_bytes(saved.path))
-        names = groups.plain_names(taken, own)
-        return Weights({names[name]: tensor for name, tensor in taken.items()},
-                       [f"{saved.path}:{entry}" for entry in groups.left_out(found, taken)])
+            # Before anything is read, as it is to find the tied weights of an average.
+            tensors.check_size((each for group in groups.candidates([*found, *beside])
+                                for each in group.tensors.values()), saved_bytes)
+            taken = choice.choose_entry(saved, found, own, beside)
+            is_whole = not saved.is_pickled and saved.entry is None and len(found) == 1
+            if is_whole:        # its names stay, as in the saved files
+                taken = found[0].tensors
+            kept, rest = extras.beside(found, taken)
+            is_file = is_whole and not choice.has_parts(saved.path)
+            tensors.check({**kept, **({} if is_file else taken)}, saved_bytes)
+        left_out = [f"{saved.path}:{entry}" for entry in rest] + self._add_normalizers(saved, kept)
+        return Weights(taken, kept, left_out, is_file)
+
+    def _add_normalizers(self, saved: choice.Saved, kept: dict[str, Tensor]) -> list[str]:
+        """Returns the other files beside the weights."""
+        left_out = []
+        for path in choice.left_out(saved, {path: each for path, each in self.files.items()
+                                            if self.copy.entries[path].kind == "file"}):
+            if (numbers := self.normalizer(path)) and numbers.keys().isdisjoint(kept):
+                kept.update(numbers)
+            else:
+                left_out.append(path)
+        return left_out
+
+    def extras_of_loaded(self, saved: choice.Saved) -> dict[str, Tensor]:
+        """Of a save from which export() has loaded the model by itself."""
+        kept = extras.beside(self.groups_of(saved.path), {}).tensors
+        with naming(saved.path):
+            tensors.check(kept, self._saved_bytes(saved.path))
+        self._add_normalizers(saved, kept)
+        self.verify(saved)
+        return kept

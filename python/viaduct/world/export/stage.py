@@ -2,7 +2,6 @@
 from __future__ import annotations
 
 import ast
-import contextlib
 import json
 import os
 import re
@@ -17,11 +16,12 @@ from typing import Any, Callable, NamedTuple
 from ...compress import finite
 from ...compress.needs import ExportError, check_packages, outlasts_training, without_nan
 from ...compress.progress import say
-from . import choice, edits, files, one_process, own_loading
+from . import choice, doubts, edits, files, one_process, own_loading
+from .saves import entries
 from .source import Source
 
 OPTIONS = ("weights", "model", "eval", "calibration", "metric", "inputs", "tokenizer", "train",
-           "loss", "student")
+           "loss", "student", "files")
 # From the request, the result of export() and the files that it has opened, to the answer.
 Export = Callable[[dict[str, Any], dict[str, Any], set[str]], dict[str, Any]]
 
@@ -30,7 +30,6 @@ class Taken(NamedTuple):
     saved: choice.Saved
     weights: Path
     left_out: list[str]
-    doubt: str      # a warning, if the user may have meant another save
 
 
 def options_of(script: str | None, program: str = "", first: Sequence[str] = ()) -> dict[str, Any]:
@@ -60,6 +59,11 @@ def options_of(script: str | None, program: str = "", first: Sequence[str] = ())
     if not (named is None or isinstance(named, str) or (named is False and "model" in options)):
         raise ExportError(f"export() of {script} must return a path for `weights`, or False "
                           "beside a `model` that it has loaded")
+    if (paths := options.get("files")) is not None:
+        if not isinstance(paths, (list, tuple)) or not all(
+                isinstance(each, (str, os.PathLike)) for each in paths):
+            raise ExportError(f"export() of {script} must return a list of paths for `files`")
+        options["files"] = list(map(os.fspath, paths))
     return {key: value for key, value in options.items() if value is not None}
 
 
@@ -70,25 +74,13 @@ def _loaded(options: dict[str, Any], source: Source, paths: list[str]) -> choice
     raise ExportError(own_loading.NO_MATCH.format(path=paths[0]))
 
 
-def _doubt(saved: choice.Saved, options: dict[str, Any], source: Source, read: list[str]) -> str:
-    other = source.later_model(saved)
-    if read and not other:
-        with contextlib.suppress(ExportError):      # the export itself needs none of these files
-            other = own_loading.origin(options["model"], read, source)
-    if not other:
-        return ""
-    how = ('To choose, let export.script return {"weights": PATH}.' if source.is_readable(other)
-           else 'It cannot read that file. To export it, let export.script load the model and '
-           'return {"weights": False}.')
-    return f"The export has taken {saved.path} and not {other}. {how}"
-
-
 def take_weights(request: dict[str, Any], options: dict[str, Any], source: Source,
                  opened: set[str]) -> Taken:
     top, named = Path(request["dir"], "saved"), options.get("weights")
     top.mkdir()
     own = options["model"].state_dict() if "model" in options else {}
     has_steps = request["step"] > 0
+    wanted = choice.named_files(options.get("files", []), source.files)
     read = own_loading.saves_among(opened, source) if own and named is None else []
     # Safetensors are loaded into the model whatever export() has read, such as its settings.
     if named is False or (read and not choice.has_safetensors(source.files, has_steps)):
@@ -97,17 +89,15 @@ def take_weights(request: dict[str, Any], options: dict[str, Any], source: Sourc
         from ...compress.tensor_file import save_file
         save_file({name: each.cpu() for name, each in own.items() if hasattr(each, "cpu")},
                   top / "model.safetensors")
-        return Taken(saved, top / "model.safetensors", [], "")
-    saved = source.choose(named, has_steps, own)
-    doubt = _doubt(saved, options, source, read) if named is None else ""
-    if not own and (part := choice.other_part(saved, source.files, source.groups_of,
-                                              source.are_equal)):
-        doubt = (f"The export has only {saved.path}, and {part} has other weights. "
-                 f"{choice.JOIN_PARTS}. {doubt}").strip()
-    weights, entries = files.unpack(source, saved, top, own)
-    beside = {path: each for path, each in source.files.items()
-              if source.copy.entries[path].kind == "file"}
-    return Taken(saved, weights, entries + choice.left_out(saved, beside), doubt)
+        path, left_out = top / "model.safetensors", []
+        if read:
+            files.unpack_extras(saved, source.extras_of_loaded(saved), path)
+    else:
+        saved = doubts.settled(source, options, has_steps, read)
+        weights = source.weights(saved, entries.layout_of(options.get("model")))
+        path, left_out = files.unpack(source, saved, weights, top), weights.left_out
+    files.unpack_named(source, wanted, path)
+    return Taken(saved, path, [each for each in left_out if each not in wanted])
 
 
 def export_saved(request: dict[str, Any], options: dict[str, Any],
@@ -119,7 +109,7 @@ def export_saved(request: dict[str, Any], options: dict[str, Any],
         from .work import trial
         return trial(request, options)
     source = Source(request["folder"])
-    saved, weights, left_out, doubt = take_weights(request, options, source, opened)
+    saved, weights, left_out = take_weights(request, options, source, opened)
     if left_out:
         say(f"leaves out what the program has saved beside the weights: {choice.counted(left_out)}")
     has_diverged = saved.written.step >= source.copy.label.get("nan_step", saved.written.step + 1)
@@ -129,7 +119,7 @@ def export_saved(request: dict[str, Any], options: dict[str, Any],
     if request["formats"] or options.keys() & {"model", "eval"}:
         from .work import export
         answer = export(request, options, saved.kind, weights, answer)
-    if warning := " ".join(filter(None, [warning, doubt])):
+    if warning:
         answer["warning"] = warning
     answer.update(pretrained=True, saved={
         "path": saved.path if saved.entry is None else f"{saved.path}:{saved.entry}",
@@ -139,6 +129,7 @@ def export_saved(request: dict[str, Any], options: dict[str, Any],
         answer["models"][0].update(file=weights.name, bytes=weights.stat().st_size)
     if request["safetensors"]:
         files.publish(weights.parent, top / "float")
+    files.add_extras(weights, top, answer)
     return answer
 
 

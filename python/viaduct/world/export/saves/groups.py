@@ -1,41 +1,52 @@
-"""Finds the weights among the entries of a save. A group is a mapping or a list with tensors."""
+"""Finds the weights among the entries of a save. A group is a mapping or a list with numbers."""
 from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterator, Mapping
-from typing import Any, Callable, NamedTuple
+from typing import Any, NamedTuple
 
 from ....compress.finite import PARAMETER
+from . import pickles, tensors, torch_save, values, words
 from .pickles import StandIn
 from .tensors import Tensor
 
-TRAINING_STATE = re.compile(r"(^|[^a-z])(opt|optim|optimizers?|scheduler|rng)([^a-z]|$)")
-# A scaler is no model, but it may be that of the inputs, which the model needs.
-_SCALER = re.compile(r"(^|[^a-z])scaler([^a-z]|$)")
-NO_MODEL = re.compile(f"{TRAINING_STATE.pattern}|{_SCALER.pattern}")
-# "opt" is also a model's name, and an optimizer with that name still has param_groups.
-_STATE_ENTRY = re.compile(r"(^|[^a-z])(optim|optimizers?|scheduler|rng)([^a-z]|$)")
-# A loss may have a gradient, and a learned scalar none, so only its name shows a mere record.
-# Lightning keeps its records in `callbacks` and `loops`.
-_RECORD = re.compile(
-    r"(^|[^a-z])((step|epoch|iter|iteration|update|token|sample|count|lr|best|val|valid"
-    r"|eval|test|metric|score|acc|accuracy|ppl|perplexity|grad|sched|callback|loop)s?|loss(es)?"
-    r"|learning_rate|history|scaler\._?scale)([^a-z]|$)", re.IGNORECASE)
 # What torch.compile, activation checkpointing and FSDP put into a name, at any depth.
 _WRAPPERS = re.compile(r"(?<![^.])(_orig_mod|_checkpoint_wrapped_module|_fsdp_wrapped_module)\.")
-TENSORS_MAX, NAME_LETTERS_MAX = 1_000_000, 1000
-TensorOf = Callable[[object], "Tensor | None"]
+TENSORS_MAX, NAME_LETTERS_MAX, ALL_LETTERS_MAX = 1_000_000, 1000, 100_000_000
+NUMBERS_MAX = 100_000       # Python's numbers; those of the deepest entries are passed over
+_STATE_KEYS = ("param_groups", "growth_factor")     # of an optimizer, and of a GradScaler
+_GENERATOR = "MT19937"      # begins the random state of NumPy
 
 
 class Group(NamedTuple):
     entry: str      # the keys that lead to it, joined by dots; empty for the saved object itself
     tensors: dict[str, Tensor]
-    is_training_state: bool
-    arrays: tuple[str, ...] = ()    # the keys of NumPy's arrays of floats, which are never read
+    is_training_state: bool = False
+    # Never weights: NumPy's arrays, and the tensors that a module has outside its state.
+    others: Mapping[str, Tensor] = {}
+    numbers: Mapping[str, Tensor] = {}          # Python's
     parameters: frozenset[str] = frozenset()    # the keys that were saved as nn.Parameter
 
 
-def _joined(entry: str, key: object) -> str:
+class _Place(NamedTuple):
+    """It has no name, because a save may have millions of places without a tensor."""
+
+    node: Any
+    parent: _Place | None = None
+    key: str = ""
+    depth: int = 0
+    is_state: bool = False
+    is_attribute: bool = False
+
+    def entry(self) -> str:
+        keys, place = [], self
+        while place.parent:
+            keys.append(place.key)
+            place = place.parent
+        return ".".join(reversed(keys))[:NAME_LETTERS_MAX]
+
+
+def joined(entry: str, key: object) -> str:
     name = f"{entry}.{key}" if entry else str(key)
     return name[:NAME_LETTERS_MAX]
 
@@ -43,7 +54,9 @@ def _joined(entry: str, key: object) -> str:
 def _children(node: Any) -> list[tuple[object, Any]]:
     if isinstance(node, StandIn):
         states = node.state if isinstance(node.state, tuple) else (node.state,)    # or with slots
-        return [pair for each in (node.items, node.elements, *states[:2])
+        # A named tuple has its values as arguments, and no names for them.
+        args = node.args if isinstance(node.args, tuple) and node.maker != pickles.STORED else ()
+        return [pair for each in (node.items, node.elements, *states[:2], list(args))
                 if isinstance(each, (dict, list)) for pair in _children(each)]
     if isinstance(node, dict):
         return [(key if isinstance(key, (str, int)) else f"#{at}", value)
@@ -56,18 +69,11 @@ def _is_module(node: object) -> bool:
         {"_parameters", "_buffers", "_modules"} <= node.state.keys())
 
 
-def _is_float_array(node: object) -> bool:
-    if not (isinstance(node, StandIn) and node.maker.startswith("numpy.")
-            and node.maker.endswith(("._reconstruct", "._frombuffer"))):
-        return False
-    parts = node.state or node.args
-    return isinstance(parts, tuple) and any(
-        isinstance(each, StandIn) and each.maker == "numpy.dtype" and isinstance(each.args, tuple)
-        and each.args[:1] in (("f2",), ("f4",), ("f8",)) for each in parts[:3])
+def _of_module(module: StandIn) -> Iterator[tuple[str, Any, bool]]:
+    """Of a module that was saved whole: its state in PyTorch's order, and its other attributes.
 
-
-def _state_dict(module: StandIn) -> Iterator[tuple[str, Any]]:
-    """Of a module that was saved whole. A shared layer appears under each of its names."""
+    A shared layer appears under each of its names.
+    """
     todo, count = [("", module)], 0
     while todo:
         entry, node = todo.pop()
@@ -77,48 +83,110 @@ def _state_dict(module: StandIn) -> Iterator[tuple[str, Any]]:
         names = {value for _, value in _children(passing) if isinstance(value, str)}
         own = _children(node.state["_parameters"]) + _children(node.state["_buffers"])
         inner = _children(node.state["_modules"])
-        count += 1 + len(own) + len(inner) + len(names)
+        count += len(own) + len(inner) + len(names) + len(node.state) // 8 + 1
         if count > TENSORS_MAX:
             raise ValueError("its modules are too many, or contain themselves")
-        yield from ((_joined(entry, key), value) for key, value in own if key not in names)
-        todo += [(_joined(entry, key), each) for key, each in inner if _is_module(each)]
+        yield from ((joined(entry, key), value, False) for key, value in own if key not in names)
+        for key, value in _children(node.state):
+            if isinstance(value, StandIn) and value.maker.endswith(".ScriptObject"):
+                yield joined(entry, key), value, False
+            elif not str(key).startswith("_"):
+                yield joined(entry, key), value, True
+        todo += [(joined(entry, key), each) for key, each in reversed(inner) if _is_module(each)]
 
 
-def find(root: object, tensor_of: TensorOf) -> list[Group]:
-    groups, todo, seen, count = [], [("", root, False)], {id(root)}, 0
-    for entry, node, is_state in todo:      # it grows, so the shortest name of an object counts
-        children = [*_state_dict(node)] if isinstance(node, StandIn) and _is_module(node) else (
-            _children(node))
-        is_state = is_state or any(key == "param_groups" for key, _ in children)
-        tensors = {}
-        for key, child in children:
-            if (tensor := tensor_of(child)) is not None:
-                tensors[_joined("", key)] = tensor
-            elif isinstance(child, (StandIn, dict, list, tuple)) and id(child) not in seen:
-                seen.add(id(child))
-                todo.append((_joined(entry, key), child,
-                             is_state or bool(_STATE_ENTRY.search(_joined("", key)))))
-        arrays = tuple(_joined("", key) for key, child in children if _is_float_array(child))
-        if (count := count + len(tensors) + len(arrays)) > TENSORS_MAX:
+class _Search:
+    """Goes breadth first, so that the shortest name of an object counts."""
+
+    def __init__(self, root: object) -> None:
+        self.todo, self._seen = [_Place(root)], {id(root)}
+        self._visits = self._tensors = self._numbers = self._letters = 0
+
+    def _follow(self, place: _Place, key: str, child: Any, is_attribute: bool) -> None:
+        if isinstance(child, (StandIn, dict, list, tuple)) and child and (
+                id(child) not in self._seen):
+            if place.depth == pickles.DEPTH_MAX:
+                raise ValueError(pickles.TOO_DEEP)
+            self._seen.add(id(child))
+            self.todo.append(_Place(child, place, key, place.depth + 1, place.is_state or bool(
+                words.STATE_ENTRY.search(key)), is_attribute))
+
+    def _is_number(self, place: _Place, child: Any) -> bool:
+        if place.is_state or self._numbers >= NUMBERS_MAX:
+            return False
+        self._visits += len(child) if type(child) in (list, tuple) else 0
+        return self._visits <= 2 * pickles.OPCODES_MAX and values.is_python(child)
+
+    def group_at(self, place: _Place) -> Group | None:
+        children = [*_of_module(place.node)] if _is_module(place.node) else [
+            (joined("", key), child, False) for key, child in _children(place.node)]
+        if any(key in _STATE_KEYS or (isinstance(child, str) and child == _GENERATOR)
+               for key, child, _ in children):
+            place = place._replace(is_state=True)
+        found: dict[str, Tensor] = {}
+        others: dict[str, Tensor] = {}
+        numbers: dict[str, Any] = {}
+        for key, child, is_attribute in children:
+            is_attribute = is_attribute or place.is_attribute
+            if (tensor := torch_save.tensor(child)) is not None:
+                (others if is_attribute else found)[key] = tensor
+            elif key.endswith("._packed_params") and not is_attribute:      # a quantized layer
+                found[key] = tensors.unreadable(torch_save.NOT_PLAIN)
+            elif values.is_numpy(child):
+                if not place.is_state and (tensor := values.tensor(child)):
+                    (others if tensor.shape else numbers)[key] = tensor
+            elif self._is_number(place, child):
+                numbers[key] = values.tensor(child)
+                self._numbers += 1
+            else:
+                self._follow(place, key, child, is_attribute)
+        entry = place.entry() if found or others or numbers else None
+        self._count(len(children), len(found) + len(others), entry or "")
+        parameters = frozenset(key for key, child, _ in children if isinstance(
+            child, StandIn) and child.maker.startswith("torch._utils._rebuild_parameter"))
+        return None if entry is None else Group(entry, found, place.is_state, others, numbers,
+                                                parameters)
+
+    def _count(self, visits: int, found: int, entry: str) -> None:
+        self._visits += visits
+        self._tensors += found
+        self._letters += len(entry)
+        if self._tensors > TENSORS_MAX:
             raise ValueError(f"it has more than {TENSORS_MAX} tensors")
-        if tensors or arrays:
-            parameters = frozenset(_joined("", key) for key, child in children if isinstance(
-                child, StandIn) and child.maker.startswith("torch._utils._rebuild_parameter"))
-            groups.append(Group(entry, tensors, is_state, arrays, parameters))
-    return groups
+        if self._visits > 2 * pickles.OPCODES_MAX or self._letters > ALL_LETTERS_MAX:
+            raise ValueError("its entries are too many, or their names too long")
 
 
-def _floats(group: Group, dimensions: int) -> list[str]:
+def find(root: object) -> list[Group]:
+    search = _Search(root)
+    return [group for place in search.todo if (group := search.group_at(place))]     # it grows
+
+
+def floats(group: Group, dimensions: int) -> list[str]:
     return [name for name, each in group.tensors.items()
-            if not group.is_training_state and len(each.shape) >= dimensions
-            and ("float" in each.dtype or "complex" in each.dtype)]
+            if not group.is_training_state and len(each.shape) >= dimensions and each.is_float]
+
+
+def has_layers(group: Group) -> bool:
+    return any(PARAMETER.search(name) for name in group.tensors)
+
+
+def is_average(group: Group) -> bool:
+    return bool(words.AVERAGE.search(group.entry))
 
 
 def candidates(groups: Collection[Group]) -> list[Group]:
-    """The groups that may be a model. Beside a matrix, vectors are statistics or logs."""
-    groups = [each for each in groups if not _SCALER.search(each.entry)]
-    return ([each for each in groups if _floats(each, 2)]
-            or [each for each in groups if _floats(each, 1)])
+    """The groups that may be a model. Beside a matrix, vectors are statistics or logs.
+
+    Beside the layers of a model, so are matrices whose names say so.
+    """
+    groups = [each for each in groups if not words.SCALER.search(each.entry)]
+    dimensions = 2 if any(floats(each, 2) for each in groups) else 1
+    found = [each for each in groups if floats(each, dimensions)]
+    if not any(map(has_layers, found)):
+        return found
+    return [each for each in found if has_layers(each) or is_average(each) or not all(
+        words.is_other_than_model(joined(each.entry, key)) for key in floats(each, dimensions))]
 
 
 def has_model(groups: Collection[Group], own: Collection[str]) -> bool:
@@ -131,28 +199,9 @@ def has_model(groups: Collection[Group], own: Collection[str]) -> bool:
 def below(groups: Collection[Group], entry: str) -> dict[str, Tensor]:
     """The tensors whose whole names begin with the entry, which may end inside a group's keys."""
     prefix = f"{entry}." if entry else ""
-    named = ((_joined(group.entry, key), tensor)
+    named = ((joined(group.entry, key), tensor)
              for group in groups for key, tensor in group.tensors.items())
     return {name.removeprefix(prefix): tensor for name, tensor in named if name.startswith(prefix)}
-
-
-def _is_record(group: Group, key: str) -> bool:
-    """A scalar that only describes the training, such as the best loss."""
-    return not (group.tensors[key].shape or key in group.parameters) and bool(
-        _RECORD.search(_joined(group.entry, key)))
-
-
-def left_out(groups: Collection[Group], taken: Mapping[str, Tensor]) -> list[str]:
-    """The entries with numbers that a model could need, such as a normalizer or a temperature."""
-    ids, names = set(map(id, taken.values())), []
-    for group in groups:
-        others = [key for key in _floats(group, 0)
-                  if id(group.tensors[key]) not in ids and not _is_record(group, key)]
-        others += () if group.is_training_state else group.arrays
-        is_whole = group.entry and others and ids.isdisjoint(map(id, group.tensors.values()))
-        names += [group.entry] if is_whole else [
-            _joined(group.entry, key.partition(".")[0]) for key in others]
-    return list(dict.fromkeys(names))
 
 
 def plain_names(saved: Collection[str], own: Collection[str]) -> dict[str, str]:

@@ -12,6 +12,8 @@ from typing import Any, BinaryIO, Callable, NamedTuple, cast
 
 OPCODES_MAX = 20_000_000    # a tensor needs about 30, and a number in a list needs one
 BYTES_MAX = 1 << 30         # without the tensors' data, which is outside the pickle
+DEPTH_MAX = 1000            # Python's own limit of recursion keeps real saves far below it
+TOO_DEEP = f"it is nested more than {DEPTH_MAX} levels deep"
 _CONSTANTS = {"NONE": None, "NEWTRUE": True, "NEWFALSE": False, "EMPTY_TUPLE": ()}
 _LITERALS = {"INT", "BININT", "BININT1", "BININT2", "LONG", "LONG1", "LONG4", "FLOAT", "BINFLOAT",
              "STRING", "BINSTRING", "SHORT_BINSTRING", "UNICODE", "BINUNICODE", "BINUNICODE8",
@@ -161,6 +163,9 @@ class _Machine:
         elif code not in ("PROTO", "FRAME", "STOP"):
             value = self._value(code, argument)     # it may replace the stack
             self.stack.append(value)
+        # Each open level has a mark, or leaves a few values that wait outside all marks.
+        if len(self.below) > DEPTH_MAX or (not self.below and len(self.stack) > 4 * DEPTH_MAX):
+            raise ValueError(TOO_DEEP)
 
 
 def load(window: Window, references: list[StandIn] | None = None) -> Any:

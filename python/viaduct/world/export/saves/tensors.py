@@ -2,9 +2,12 @@
 from __future__ import annotations
 
 import dataclasses
+import hashlib
+import io
 import math
+import zlib
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, BinaryIO, Callable
+from typing import Any, Callable
 
 from .... import safetensors_header
 from .pickles import Name, Window
@@ -13,7 +16,8 @@ BLOCK_BYTES = 8 << 20
 # By PyTorch's names.
 WIDTHS = {"float64": 8, "float32": 4, "float16": 2, "bfloat16": 2, "int64": 8, "int32": 4,
           "int16": 2, "int8": 1, "uint8": 1, "bool": 1, "complex64": 8, "float8_e4m3fn": 1,
-          "float8_e5m2": 1}
+          "float8_e5m2": 1, "uint64": 8, "uint32": 4, "uint16": 2, "float8_e4m3fnuz": 1,
+          "float8_e5m2fnuz": 1, "float8_e8m0fnu": 1}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -26,6 +30,16 @@ class Tensor:
     @property
     def size_bytes(self) -> int:
         return math.prod(self.shape) * WIDTHS[self.dtype]
+
+    @property
+    def is_float(self) -> bool:
+        return "float" in self.dtype or "complex" in self.dtype
+
+    def digest(self) -> tuple[str, tuple[int, ...], bytes]:
+        digest = hashlib.sha256()
+        for block in self.read():
+            digest.update(block)
+        return self.dtype, self.shape, digest.digest()
 
 
 def unreadable(problem: str) -> Tensor:
@@ -54,7 +68,33 @@ def blocks(data: Window) -> Iterator[bytes]:
         yield data.part(at, min(BLOCK_BYTES, data.size_bytes - at)).read()
 
 
-def view(storage: Window, dtype: str, offset: int, shape: tuple[int, ...],
+class Storage:
+    """The data of tensors. crc: 0 if there is none, as after `set_crc32_options(False)`."""
+
+    def __init__(self, data: Window, crc: int = 0, name: str = "") -> None:
+        self.data, self._crc, self._name = data, crc, name
+
+    def _whole(self) -> Iterator[bytes]:
+        crc = 0
+        for block in blocks(self.data):
+            crc = zlib.crc32(block, crc) if self._crc else 0
+            yield block
+        if crc != self._crc:
+            raise ValueError(f"it is damaged, for {self._name} in its archive has a wrong CRC")
+        self._crc = 0       # many tensors may share one storage
+
+    def verify(self) -> None:
+        for _ in self._whole() if self._crc else ():
+            pass
+
+    def read(self, part: Window) -> Iterator[bytes]:
+        if part.size_bytes == self.data.size_bytes:
+            return self._whole()
+        self.verify()
+        return blocks(part)
+
+
+def view(storage: Storage, dtype: str, offset: int, shape: tuple[int, ...],
          strides: tuple[int, ...]) -> Tensor:
     """The offset and the strides count elements, as in PyTorch."""
     if dtype not in WIDTHS:
@@ -66,15 +106,16 @@ def view(storage: Window, dtype: str, offset: int, shape: tuple[int, ...],
     width = WIDTHS[dtype]
     moves = [(size, stride) for size, stride in zip(shape, strides) if size > 1]
     span = 1 + sum((size - 1) * stride for size, stride in moves)
-    data = storage.part(offset * width, span * width)
+    data = storage.data.part(offset * width, span * width)
 
     def read() -> Iterator[bytes]:
         if all(stride == math.prod(size for size, _ in moves[at + 1:])
                for at, (_, stride) in enumerate(moves)):
-            yield from blocks(data)
+            yield from storage.read(data)
             return
         from numpy.lib.stride_tricks import as_strided
-        yield as_strided(as_array(b"".join(blocks(data)), dtype), [size for size, _ in moves],
+        yield as_strided(as_array(b"".join(storage.read(data)), dtype),
+                         [size for size, _ in moves],
                          [stride * width for _, stride in moves]).tobytes()
 
     return Tensor(dtype, shape, read)
@@ -86,17 +127,50 @@ def check(tensors: Mapping[str, Tensor], saved_bytes: int) -> None:
             raise ValueError(f"the tensor '{name}' {tensor.problem}")
         if tensor.shape == (0,) and name.rpartition(".")[2] == "weight":    # as with ZeRO 3
             raise ValueError(f"the tensor '{name}' is empty, as in one rank's part of a model")
-    # Tied and expanded tensors are stored once, so a small file could fill the disk.
-    if sum(each.size_bytes for each in tensors.values()) > 64 * saved_bytes + BLOCK_BYTES:
+    check_size(tensors.values(), saved_bytes)
+
+
+def check_size(tensors: Iterable[Tensor], saved_bytes: int) -> None:
+    """Tied and expanded tensors are stored once, so a small file could fill the disk."""
+    if sum(each.size_bytes for each in tensors) > 64 * saved_bytes + BLOCK_BYTES:
         raise ValueError("its tensors would be more than 64 times as large as the save")
 
 
-def write(tensors: Mapping[str, Tensor], out: BinaryIO) -> None:
-    """As safetensors. The tensors must have passed `check`."""
+def encoded(tensors: Mapping[str, Tensor]) -> Iterator[bytes]:
+    """As a safetensors file. The tensors must have passed `check`."""
     rows = sorted(tensors.items(), key=lambda row: -WIDTHS[row[1].dtype])       # aligns them
-    out.write(safetensors_header.encode(
-        ((name, safetensors_header.TYPES[each.dtype], each.shape, each.size_bytes)
-         for name, each in rows), {"format": "pt"}))
+    yield safetensors_header.encode(
+        ((name, safetensors_header.ALL_TYPES[each.dtype], each.shape, each.size_bytes)
+         for name, each in rows), {"format": "pt"})
     for name, each in rows:
-        if sum(map(out.write, each.read())) != each.size_bytes:
+        size_bytes = 0
+        for block in each.read():
+            size_bytes += len(block)
+            yield block
+        if size_bytes != each.size_bytes:
             raise ValueError(f"the tensor '{name}' is incomplete")
+
+
+class Stream(io.RawIOBase):
+    """Gives blocks as a file that is never stored. It can seek only forward."""
+
+    def __init__(self, blocks: Iterator[bytes]) -> None:
+        self._blocks, self._rest, self._at = blocks, memoryview(b""), 0
+
+    def read(self, size: int = -1) -> bytes:
+        data = bytearray()
+        while len(data) != size:
+            if not self._rest:
+                if (block := next(self._blocks, None)) is None:
+                    break
+                self._rest = memoryview(block)
+            count = len(self._rest) if size < 0 else size - len(data)
+            data += self._rest[:count]
+            self._rest = self._rest[count:]
+        self._at += len(data)
+        return bytes(data)
+
+    def seek(self, offset: int, whence: int = 0) -> int:
+        while self._at < offset and self.read(min(offset - self._at, BLOCK_BYTES)):
+            pass
+        return self._at

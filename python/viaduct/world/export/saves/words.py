@@ -1,0 +1,68 @@
+"""What the name of an entry says about its content. A save has no other description."""
+from __future__ import annotations
+
+import re
+
+from ....compress.finite import PARAMETER, STATISTICS
+
+
+def _any_of(words: str) -> re.Pattern[str]:
+    return re.compile(f"(^|[^a-z])({words})([^a-z]|$)", re.IGNORECASE)
+
+
+TRAINING_STATE = re.compile(r"(^|[^a-z])(opt|optim|optimizers?|scheduler|rng)([^a-z]|$)")
+# A scaler is no model, but it may be that of the inputs, which the model needs.
+SCALER = re.compile(r"(^|[^a-z])scaler([^a-z]|$)")
+NO_MODEL = re.compile(f"{TRAINING_STATE.pattern}|{SCALER.pattern}")
+# "opt" is also a model's name, and an optimizer with that name still has param_groups.
+STATE_ENTRY = re.compile(r"(^|[^a-z])(optim|optimizers?|scheduler|rng)([^a-z]|$)")
+STATE_KEY = re.compile(r"optim|optimizers?|optimizer_state(_dict)?")
+AVERAGE = _any_of(r"(model)?ema(model)?|swa|shadows?|avg|averaged?|averages|polyak")
+
+_MEASURES = r"(lr|metric|score|acc|accuracy|ppl|perplexity|grad|sched)s?|loss(es)?|learning_rate"
+_MEASURE = _any_of(_MEASURES)
+# A loss may have a gradient, and a learned scalar none, so only its name shows a mere record.
+# Lightning keeps its records in `callbacks` and `loops`.
+RECORD = _any_of(_MEASURES + r"|(step|epoch|iter|iteration|update|token|sample|count|best|val|valid"
+                 r"|eval|test|callback|loop|result|log|seed|second|timestamp)s?|history|time"
+                 r"|elapsed|decay|version|scaler\._?scale")
+_SETTINGS = _any_of(r"(arg|config|cfg|hparam|hyper_?parameter|option|setting|flag)s?")
+_SAMPLES = _any_of(r"(sample|example|input|output|target|label|image|img|prompt|prediction|pred"
+                   r"|logit|feature|latent|observation|episode|transition|rollout|dataset|loader"
+                   r"|dataloader|sampler|cache|queue|row)s?|batch(es)?|noise|replay|buffer|memory"
+                   r"|data|obs|x|y|z")
+_STATISTIC = re.compile(
+    r"(^|[^a-z])((mean|mu|std|stdev|stddev|sigma|var|variance|cov|covariance|median|min|max|scale"
+    r"|shift|temperature|threshold|center|centroid|prototype|component|codebook)s?)[_\d.]*$",
+    re.IGNORECASE)
+_STATS = _any_of(r"stats|statistics")
+_NORMALIZER = _any_of(r"norm|normali[sz](er|ation|e)|standardi[sz]er|scaler|rms|whitening|pca")
+
+
+def is_of_layer(path: str) -> bool:
+    return bool(PARAMETER.search(path)) or path.endswith((*STATISTICS, "num_batches_tracked"))
+
+
+def may_be_normalizer(stem: str) -> bool:
+    """By the name of its file."""
+    return is_statistic(stem) or bool(_STATS.search(stem))
+
+
+def is_statistic(path: str) -> bool:
+    """Of the data or the outputs, such as `obs_rms.mean`, and not of the training's progress."""
+    key = path.rpartition(".")[2]
+    return not _MEASURE.search(path) and bool(_STATISTIC.search(path) or (
+        _NORMALIZER.search(path) and not _SAMPLES.search(key if key != path else "")
+        and not RECORD.search(path)))
+
+
+def is_other_than_model(path: str) -> bool:
+    """A statistic or samples. Not a record, because `best` may be a model."""
+    entry, _, key = path.rpartition(".")
+    return is_statistic(path) or bool(_SAMPLES.search(entry or key))
+
+
+def is_of_training(path: str) -> bool:
+    """A record, a setting or samples."""
+    return not is_statistic(path) and any(
+        each.search(path) for each in (RECORD, _SETTINGS, _SAMPLES))

@@ -1,0 +1,413 @@
+"""What the export takes from each form of a save. The saves come from the real libraries."""
+import copy
+import json
+import os
+import re
+import subprocess
+import sys
+import zipfile
+
+import harness
+import numpy
+import pytest
+import safetensors.torch
+import torch
+import torch.distributed.checkpoint as dcp
+from torch import nn
+from torch.distributed.checkpoint._extension import ZStandard
+from torch.distributed.checkpoint.filesystem import SerializationFormat
+from world.saved_folders import Folder, assert_equal
+
+from viaduct.compress.needs import ExportError
+from viaduct.world.export import models
+
+
+@pytest.fixture
+def out(tmp_path, monkeypatch):
+    return Folder(tmp_path, monkeypatch)
+
+
+def net(kind="plain"):
+    model = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Linear(4, 3), nn.Linear(3, 6),
+                          nn.Linear(6, 4), nn.Linear(4, 4, bias=False))
+    if kind == "tied":
+        model[5].weight = model[0].weight
+    model[2].requires_grad_(kind != "frozen")
+    for each in model.parameters():
+        nn.init.normal_(each)
+    model(torch.randn(8, 4))
+    return model
+
+
+def with_average(model):
+    """Returns the list, and the state after `copy_to`."""
+    averaged = copy.deepcopy(model)
+    shadow = [each.data.add_(1) for each in averaged.parameters() if each.requires_grad]
+    return shadow, averaged.state_dict()
+
+
+def proposed(out, **options):
+    with pytest.raises(ExportError, match="several models|has it under") as raised:
+        out.export(**options)
+    return sorted(set(re.findall(r"""['"]([\w.]*:[\w.]*)['"]""", str(raised.value))))
+
+
+def write(state, path, form):
+    if form == "file":
+        return torch.save(state, path / "last.pt")
+    return dcp.save(state, checkpoint_id=path / "last", no_dist=True)
+
+
+@pytest.mark.parametrize("form", ["file", "distributed"])
+@pytest.mark.parametrize("is_given", [False, True])
+@pytest.mark.parametrize("kind", ["plain", "tied", "frozen"])
+def test_an_average_as_a_list_gets_the_names_and_the_buffers(out, kind, is_given, form):
+    model = net(kind)
+    shadow, wanted = with_average(model)
+    write({"model": model.state_dict(prefix="module."),
+           "ema": {"decay": 0.9, "num_updates": 3, "shadow_params": shadow}}, out.path, form)
+    given = {"model": net(kind)} if is_given else {}
+    assert proposed(out, **given) == [":ema.shadow_params", ":model"]
+    for entry in ":ema.shadow_params", ":ema":
+        found = out.export(weights=entry, **given)
+        assert_equal(found.weights, wanted)
+        assert not found.extras and [each.partition(":")[2] for each in found.left_out] == ["model"]
+    found = out.export(weights=":model", **given)
+    assert_equal(found.weights, model.state_dict())
+    assert not found.extras and found.left_out[0].endswith(":ema.shadow_params")
+
+
+def test_an_average_in_its_own_file_gets_the_buffers_from_beside(out):
+    model = net()
+    shadow, wanted = with_average(model)
+    torch.save(model.state_dict(), out.path / "last.pt")
+    torch.save({"shadow_params": shadow, "decay": 0.9}, out.path / "ema.pt")
+    assert_equal(out.export(weights="ema.pt").weights, wanted)
+
+
+def test_a_list_whose_shapes_leave_a_doubt_needs_the_model(out):
+    model = nn.Sequential(*(nn.Linear(2, 2) for _ in range(3)))
+    model[1].requires_grad_(False)
+    shadow, wanted = with_average(model)
+    torch.save({"model": model.state_dict(), "ema": shadow}, out.path / "last.pt")
+    assert proposed(out) == [":model"]
+    for options in {}, {"model": copy.deepcopy(model).requires_grad_()}:
+        with pytest.raises(ExportError, match="do not show which parameters"):
+            out.export(weights=":ema", **options)
+    assert_equal(out.export(weights=":ema", model=model).weights, wanted)
+
+
+def test_a_frozen_copy_of_a_layer_is_not_tied_to_it(out):
+    model = nn.Sequential(nn.Linear(2, 2))
+    model.append(copy.deepcopy(model[0]).requires_grad_(False))
+    shadow, wanted = with_average(model)
+    torch.save({"model": model.state_dict(), "ema": shadow}, out.path / "last.pt")
+    assert_equal(out.export(weights=":ema", model=model).weights, wanted)
+
+
+def test_a_list_of_parameters_as_the_model_keeps_its_names(out):
+    model = nn.ParameterList([torch.randn(2, 2), torch.randn(2, 2)])
+    torch.save(model.state_dict(), out.path / "last.pt")
+    assert_equal(out.export(model=model).weights, model.state_dict())
+
+
+@pytest.mark.parametrize("is_given", [False, True])
+def test_each_proposed_entry_loads(out, is_given):
+    model, given = net(), {"model": net()} if is_given else {}
+    swa = torch.optim.swa_utils.AveragedModel(net())
+    named = {name: each + 1 for name, each in model.named_parameters()}
+    torch.save({"model": model.state_dict(), "swa": swa.state_dict(), "ema": named},
+               out.path / "last.pt")
+    wanted = {":ema": {**model.state_dict(), **named}, ":model": model.state_dict(),
+              ":swa.module": swa.module.state_dict()}
+    assert proposed(out, **given) == list(wanted)
+    for entry, state in wanted.items():
+        assert_equal(out.export(weights=entry, **given).weights, state)
+
+
+@pytest.mark.parametrize("save", [torch.save, safetensors.torch.save_file])
+def test_the_network_inside_a_wrapper_is_proposed(out, save):
+    model = net()
+    state = {**model.state_dict(prefix="net."), "mean": torch.ones(4),
+             "critic.weight": torch.eye(2)}
+    save(state, out.path / ("last.pt" if save is torch.save else "last.safetensors"))
+    assert proposed(out, model=net()) == [":net"]
+    found = out.export(model=net(), weights=":net")
+    assert_equal(found.weights, model.state_dict())
+    assert found.extras == {"mean": [1] * 4} and found.left_out[0].endswith(":critic")
+
+
+def test_only_an_entry_that_fits_the_given_model_is_proposed(out):
+    torch.save({"g": net().state_dict(), "d": nn.Linear(2, 2).state_dict()}, out.path / "last.pt")
+    assert proposed(out) == [":d", ":g"] and proposed(out, model=net()) == [":g"]
+    assert proposed(out, model=nn.Linear(3, 3)) == []
+    assert proposed(out, model=net(), weights="last.pt") == ["last.pt:g"]
+
+
+def test_the_modules_of_one_entry_are_one_model(out):
+    model = nn.ModuleDict({"a": nn.Linear(2, 2), "b": nn.Linear(2, 3)})
+    torch.save({"parts": {key: each.state_dict() for key, each in model.items()}},
+               out.path / "last.pt")
+    for given in {}, {"model": model}:
+        assert_equal(out.export(weights=":parts", **given).weights, model.state_dict())
+
+
+@pytest.mark.parametrize("form", ["file", "distributed"])
+def test_the_numbers_of_the_model_are_exported_and_samples_are_not(out, form):
+    model = net()
+    write({"model": model.state_dict(), "step": 3, "best_loss": 0.5, "threshold": 0.25,
+           "norm": {"mean": numpy.arange(2.0), "std": [1.0, 2.0]}, "seen": 99,
+           "pca": {"components": torch.eye(2)}, "last_batch": torch.ones(2, 4),
+           "ids": torch.arange(3), "args": {"lr": 0.1, "dropout": 0.1}}, out.path, form)
+    found = out.export()
+    assert_equal(found.weights, model.state_dict())
+    assert found.extras == {"threshold": 0.25, "norm.mean": [0, 1], "norm.std": [1, 2],
+                            "pca.components": [[1, 0], [0, 1]]}
+    assert [each.partition(":")[2] for each in found.left_out] == ["last_batch"]
+
+
+def test_a_normalizer_in_a_file_is_exported_and_other_files_only_by_name(out):
+    model = net()
+    torch.save(model.state_dict(), out.path / "last.pt")
+    safetensors.torch.save_file({"mean": torch.ones(2)}, out.path / "norm.safetensors")
+    torch.save({"std": torch.ones(2)}, out.path / "input_stats.pt")
+    (out.path / "normalizer.json").write_text('{"max": [3, 4], "token": "secret"}')
+    (out.path / "train_stats.json").write_text('{"loss_mean": 1.5}')
+    (out.path / "vocab").mkdir()
+    for name in "vocab/words.txt", "scaler.pkl", "notes.txt":
+        (out.path / name).write_text(name)
+    found = out.export()
+    assert_equal(found.weights, model.state_dict())
+    assert found.extras == {"norm.mean": [1, 1], "input_stats.std": [1, 1],
+                            "normalizer.max": [3, 4]}
+    assert found.files == ["extras/values.safetensors", "model.safetensors"]
+    assert found.left_out == ["notes.txt", "scaler.pkl", "train_stats.json"]
+    assert out.export(model=net(), opened=["input_stats.pt"]).extras == found.extras
+
+    found = out.export(files=["vocab/", "./scaler.pkl"])
+    assert (found.folder / "extras/vocab/words.txt").read_text() == "vocab/words.txt"
+    assert len(found.files) == 4 and found.left_out == ["notes.txt", "train_stats.json"]
+    for name in "none", "../out/notes.txt", str(out.path / "notes.txt"), "voc", ".":
+        with pytest.raises(ExportError, match="has no such file"):
+            out.export(files=[name])
+
+
+def test_a_model_that_export_has_loaded_gets_the_normalizer_of_its_save(out):
+    model = net()
+    torch.save({"model": model.state_dict(), "mean": torch.ones(2)}, out.path / "last.pt")
+    assert out.export(model=model, opened=["last.pt"]).extras == {"mean": [1, 1]}
+
+
+def test_a_later_pickle_than_the_safetensors_needs_a_choice(out):
+    early, late = net().state_dict(), net().state_dict()
+    safetensors.torch.save_file(early, out.path / "warmup.safetensors")
+    torch.save(late, out.path / "last.pt")
+    out.steps = {"warmup.safetensors": 5}
+    with pytest.raises(ExportError, match="may be warmup.safetensors or last.pt") as raised:
+        out.export()
+    for text, wanted in zip(re.findall(r"\{.*?\}", str(raised.value)), (early, late), strict=True):
+        assert_equal(out.export(**json.loads(text)).weights, wanted)
+    assert out.first_save() == str(raised.value)
+
+
+@pytest.mark.parametrize("member", ["data.pkl", "data/0", "data/1"])
+def test_a_wrong_crc_is_refused_and_seen_in_the_first_save(out, member):
+    path = out.path / "last.pt"
+    torch.save({"model": {"weight": torch.rand(4, 4)[:2]}, "note": "a note",
+                "optimizer": {"state": torch.rand(9)}}, path)
+    assert out.export().weights and out.first_save() == ""
+    old = b"a note" if member == "data.pkl" else zipfile.ZipFile(path).read(f"last/{member}")[:6]
+    path.write_bytes(path.read_bytes().replace(old, b"others"))
+    with pytest.raises(ExportError, match=f"{member} in its archive has a wrong CRC") as raised:
+        out.export()
+    assert out.first_save() == str(raised.value)
+
+
+def test_a_save_without_crcs_is_exported(out):
+    state = net().state_dict()
+    torch.serialization.set_crc32_options(False)
+    try:
+        torch.save(state, out.path / "last.pt")
+    finally:
+        torch.serialization.set_crc32_options(True)
+    assert_equal(out.export().weights, state)
+
+
+WRITERS = {
+    "compressed": lambda path: dcp.FileSystemWriter(path, _extensions=[ZStandard()]),
+    "safetensors": lambda path: dcp.FileSystemWriter(
+        path, serialization_format=SerializationFormat.SAFETENSORS),
+    "file per tensor": lambda path: dcp.FileSystemWriter(path, single_file_per_rank=False),
+    "hugging face": dcp.HuggingFaceStorageWriter,
+    "hugging face by rank": lambda path: dcp.HuggingFaceStorageWriter(path, save_distributed=True),
+    "hugging face joined": lambda path: dcp.HuggingFaceStorageWriter(
+        path, save_distributed=True, enable_consolidation=True)}
+
+
+def written(out, writer):
+    model = net()
+    if writer == "hugging face joined":     # PyTorch cannot join integers
+        model[1] = nn.LayerNorm(4)
+    optimizer = torch.optim.AdamW(model.parameters())
+    model(torch.randn(8, 4)).sum().backward()
+    optimizer.step()
+    state = {"model": model.state_dict(), "optimizer": optimizer.state_dict()}
+    if writer.startswith("hugging face"):       # with more than tensors, it writes a broken file
+        del state["optimizer"]["param_groups"]
+    dcp.save(state, storage_writer=WRITERS[writer](str(out.path / "step-3")), no_dist=True)
+    return model.state_dict()
+
+
+@pytest.mark.parametrize("writer", WRITERS)
+def test_each_writer_of_a_distributed_checkpoint(out, writer):
+    state = written(out, writer)
+    found = out.export()
+    assert_equal(found.weights, state)
+    assert not found.left_out and not found.extras and out.first_save() == ""
+
+
+@pytest.mark.parametrize("writer", [each for each in WRITERS if each != "file per tensor"])
+def test_a_damaged_distributed_checkpoint_is_refused_or_gives_a_valid_file(out, writer, seed):
+    dice, refusals = numpy.random.default_rng(seed), 0
+    numbers = {} if writer.startswith("hugging face") else {"std": [1.0, 2.0]}
+    dcp.save({"weight": torch.ones(2, 3), **numbers}, no_dist=True,
+             storage_writer=WRITERS[writer](str(out.path / "step-3")))
+    paths = sorted(filter(os.path.isfile, out.path.rglob("*")))
+    for _ in range(3000 if harness.FULL else 40):
+        path = paths[dice.integers(len(paths))]
+        whole, at = path.read_bytes(), dice.integers(path.stat().st_size)
+        path.write_bytes(whole[:at] + dice.bytes(1) + whole[at + 1:])
+        try:
+            out.export()
+        except ExportError:
+            refusals += 1
+        path.write_bytes(whole)
+    assert refusals
+
+
+@pytest.mark.parametrize("shard", ["../other.safetensors", "absent", "short", 3])
+def test_a_damaged_index_is_refused(out, shard):
+    (out.path / "short").write_bytes(safetensors.torch.save({"w": torch.ones(1)})[:-1])
+    (out.path / "m.safetensors.index.json").write_text(json.dumps({"weight_map": {"w": shard}}))
+    with pytest.raises(ExportError, match="cannot read m.safetensors.index.json") as raised:
+        out.export()
+    assert out.first_save() == str(raised.value)
+
+
+class Scaled(torch.Tensor):
+    """Its inner tensor is not its value."""
+
+    @staticmethod
+    def __new__(cls, inner):
+        return torch.Tensor._make_wrapper_subclass(cls, inner.shape, dtype=inner.dtype)
+
+    def __init__(self, inner):
+        self._tensor = inner
+
+    @classmethod
+    def __torch_dispatch__(cls, call, _types, args, kwargs=None):
+        result = call(args[0]._tensor, *args[1:], **kwargs or {})
+        return cls(result) if torch.is_tensor(result) else result
+
+
+def test_the_first_save_shows_a_shard_that_cannot_be_read(out):
+    dcp.save({"weight": Scaled(torch.ones(2, 2))}, checkpoint_id=out.path / "1", no_dist=True)
+    with pytest.raises(ExportError, match="a shard of 'weight'.*no plain tensor") as raised:
+        out.export()
+    assert out.first_save() == str(raised.value)
+
+
+def test_the_first_save_shows_nan_and_a_missing_description(out):
+    torch.save({"weight": torch.full((2, 2), torch.nan)}, out.path / "last.pt")
+    assert "'weight' is NaN" in out.first_save()
+    assert out.first_save(formats=" onnx") == models.NO_CONFIG
+
+
+RANKS = """
+import os, sys, torch, torch.distributed as dist, torch.distributed.checkpoint as dcp
+from torch.distributed.checkpoint.filesystem import SerializationFormat
+from torch.distributed.fsdp import fully_shard
+from torchao.float8 import Float8LinearConfig, convert_to_float8_training
+os.chdir(sys.argv[1])
+child = os.fork()
+dist.init_process_group("gloo", f"file://{sys.argv[1]}/store", world_size=2, rank=int(not child))
+def sharded(float8=False):
+    torch.manual_seed(0)
+    model = torch.nn.Sequential(torch.nn.Linear(16, 32), torch.nn.Linear(32, 16))
+    model.register_buffer("table", torch.randn(3))
+    model.one_row = torch.nn.Parameter(torch.randn(1, 5))
+    if child:
+        torch.save(model.state_dict(), "wanted.pt")
+    if float8:
+        convert_to_float8_training(model, config=Float8LinearConfig(
+            enable_fsdp_float8_all_gather=True, emulate=True))
+        if child:
+            os.makedirs("saves/float8 whole")
+            torch.save(model.state_dict(), "saves/float8 whole/last.pt")
+    return fully_shard(model, mesh=dist.init_device_mesh("cpu", (2,))).state_dict()
+dcp.save({"model": sharded(True)}, checkpoint_id="saves/float8")
+state = sharded()
+dcp.save({"model": state}, checkpoint_id="saves/alone", use_collectives=False)
+dcp.save({"model": state}, storage_writer=dcp.FileSystemWriter(
+    "saves/safetensors", serialization_format=SerializationFormat.SAFETENSORS))
+for name, joins in ("by rank", False), ("consolidated", True):
+    dcp.save(state, storage_writer=dcp.HuggingFaceStorageWriter(
+        f"saves/{name}", save_distributed=True, enable_consolidation=joins))
+dcp.async_save({"model": state}, checkpoint_id="saves/async").result()
+dcp.save({"weight": torch.full((2, 2), float(dist.get_rank()))}, checkpoint_id="stages",
+         use_collectives=False)
+dist.barrier()
+os._exit(os.wait()[1] != 0 if child else 0)
+"""
+
+
+@pytest.mark.full
+def test_the_saves_of_two_ranks_and_of_float8(out, tmp_path):
+    subprocess.run(["bash", "tests/oracle/venv.sh", "shrink"], cwd=harness.ROOT, check=True)
+    paths = [str(harness.ROOT / "build/venv-oracle/torchao"), os.environ.get("PYTHONPATH", "")]
+    subprocess.run([sys.executable, "-c", RANKS, tmp_path], check=True, env={
+        **os.environ, "GLOO_SOCKET_IFNAME": "lo", "PYTHONPATH": os.pathsep.join(paths)})
+    for out.path in sorted((tmp_path / "saves").iterdir()):
+        found = out.export()
+        assert_equal(found.weights, torch.load(tmp_path / "wanted.pt"))
+        assert not found.left_out and out.first_save() == "", out.path
+    for name, lost in (("alone", "__1.metadata"), ("alone", "__1_0.distcp"),
+                       ("by rank", "shard-00001-model-00001-of-00001.safetensors")):
+        out.path = tmp_path / "saves" / name
+        (out.path / lost).rename(tmp_path / lost)
+        with pytest.raises(ExportError, match="is missing"):
+            out.export()
+        (tmp_path / lost).rename(out.path / lost)
+    out.path = tmp_path / "stages"
+    with pytest.raises(ExportError, match="different values of 'weight'"):
+        out.export()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("whole", "has_base", "kind"), [
+    ("merged", True, "adapter"), ("adapter", True, "adapter"), ("base", True, "adapter"),
+    ("merged", False, "pretrained"), ("base", False, None)])
+def test_an_adapter_beside_a_whole_model(out, tmp_path, whole, has_base, kind):
+    import peft
+    import transformers
+    base = transformers.LlamaForCausalLM(transformers.LlamaConfig(
+        vocab_size=16, hidden_size=8, intermediate_size=8, num_hidden_layers=1,
+        num_attention_heads=2))
+    base.save_pretrained(tmp_path / "base")
+    if has_base:
+        base = transformers.LlamaForCausalLM.from_pretrained(tmp_path / "base")
+    model = peft.get_peft_model(base, peft.LoraConfig(task_type="CAUSAL_LM",
+                                                      init_lora_weights=False)).eval()
+    tokens = torch.arange(8)[None]
+    wanted = model(tokens).logits
+    model.save_pretrained(out.path / "adapter")
+    (model.unload() if whole == "base" else model.merge_and_unload()).save_pretrained(
+        out.path / whole)
+    if kind is None:
+        with pytest.raises(ExportError, match="several models"):
+            out.export()
+        return
+    found = out.export()
+    assert found.saved.kind == kind and out.first_save(formats="huggingface") == ""
+    loaded = models.load(kind, *found.folder.glob("*.safetensors"), None)
+    torch.testing.assert_close(loaded(tokens).logits, wanted)
