@@ -193,6 +193,7 @@ static int read_answer(const json_t *o, struct stage *s, struct err *err)
     if (s->job.spec.torchrun)
         TRY(read_saved(o, s, err));
     TRY(read_verdicts(o, s, err));
+    text_shorten(s->verdicts.uncompared, sizeof s->verdicts.uncompared, string(o, "uncompared"));
     s->evaluated = json_is_object(eval);
     s->eval = scores_of(eval);
     s->trained_eval = json_is_object(trained) ? scores_of(trained) : s->eval;

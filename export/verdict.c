@@ -215,6 +215,8 @@ void verdicts_markdown(const struct verdicts *all, struct page *p)
         page_add(p, "\n%s%s\n", remark(all), all->unjudged);
     if (has_two_texts(all))
         page_add(p, "\n" TWO_TEXTS "\n");
+    if (all->uncompared[0])
+        page_add(p, "\n%s\n", all->uncompared);
     if (all->saved.left_out[0])
         page_add(p, "\n" LEFT_OUT "`%s`.\n", all->saved.left_out);
     if (all->base_model[0])
@@ -263,6 +265,11 @@ void verdicts_html(const struct verdicts *all, struct page *p)
     }
     if (has_two_texts(all))
         page_add(p, "<p>" TWO_TEXTS "</p>");
+    if (all->uncompared[0]) {
+        page_add(p, "<p>");
+        page_escape(p, all->uncompared);
+        page_add(p, "</p>");
+    }
     paragraph(LEFT_OUT, all->saved.left_out, p);
     paragraph("Base model: ", all->base_model, p);
     if (asked_server(all))
@@ -386,6 +393,8 @@ void verdicts_json(const struct verdicts *all, struct page *p)
     page_add(p, ",\"on_training_samples\":%s", all->on_training_samples ? "true" : "false");
     if (all->warning[0])
         add_text(p, "warning", all->warning);
+    if (all->uncompared[0])
+        add_text(p, "uncompared", all->uncompared);
     if (all->saved.path[0]) {
         page_add(p, ",\"on_generated_text\":%s,\"saved\":{\"step\":%llu",
                  all->saved.on_generated_text ? "true" : "false",

@@ -52,6 +52,7 @@ struct verdicts {
     unsigned count;
     struct verdict at[VERDICTS_MAX]; /* the float model first */
     char base_model[256];
+    char uncompared[200];        /* what was not compared with the model that trained; may be "" */
     char failure[520];           /* why a format could not be written; "": all could */
     uint64_t evaluation_samples; /* in the folder `evaluation`; 0: there is none */
     char evaluation_sha256[SHA256_HEX];

@@ -40,7 +40,7 @@ OTHER_MODES := $(patsubst %,tests/long/%.sh,accuracy bits gpt2 heartbeats) \
     vllm_pins)
 # The budget has no room for the commands around such a run.
 AROUND_A_RUN := $(patsubst %,tests/long/test_%.py,demo init_survives rehearse_unchanged saved_models \
-    saved_formats saved_pickles public_exports recovered_saves sight_runs)
+    saved_formats saved_pickles public_exports recovered_saves sight_runs adapter_matrix recorded_runs)
 # The command may take 90 minutes on two cores. This leaves 10 of them to the preparation.
 RELEASE_TEST_MINUTES := 80
 

@@ -186,7 +186,8 @@ PATCHES: dict[str, Patch] = {
         "finds the steps of a program that has no optimizer, and lets a signal handler exit",
         "world/test_folder_runs.py::test_a_lone_program_without_group_and_optimizer"),
     "torch.serialization:_open_zipfile_writer": Patch(
-        "sees a save outside the folder", "world/test_folder_runs.py::test_a_wrong_folder"),
+        "sees a save outside the folder, and records the model of one inside",
+        "world/test_folder_runs.py::test_a_wrong_folder"),
     "safetensors.torch:save_file": Patch(
         "keeps a rehearsal that runs in a copy from the user's own files",
         "world/test_rehearsal.py::test_the_guard_refuses_each_change_and_no_read"),
@@ -195,7 +196,7 @@ PATCHES: dict[str, Patch] = {
         "sees what a rank saves, and where",
         "world/test_saves_elsewhere.py::test_a_part_of_a_save_is_named")),
     **dict.fromkeys(("safetensors.torch:serialize_file", "safetensors.numpy:serialize_file"), Patch(
-        "leads another site's path into the folder; with torch, also sees where a rank saves",
+        "leads another site's path into the folder; with torch, also sees a rank's saves",
         "world/test_folder_tools.py::test_safetensors_saves_at_the_path_of_another_site")),
 
     # ---- parallel: torchrun, saves on request ----

@@ -1,4 +1,5 @@
 """Damaged forms of what programs read from other sites: each is refused, or keeps a rule."""
+import contextlib
 import json
 import math
 import random
@@ -13,6 +14,8 @@ import harness
 import pytest
 import torch
 
+from viaduct.common.record import format as record
+from viaduct.compress.needs import ExportError
 from viaduct.errors import TrainingError, ViaductError
 from viaduct.loop.checkpoint import fetcher, transfer
 from viaduct.loop.checkpoint.entry import Entry
@@ -20,6 +23,9 @@ from viaduct.loop.sync import notes
 from viaduct.loop.sync.exchange.group import Result
 from viaduct.loop.sync.merges.health import Health, is_void
 from viaduct.loop.sync.sites import roster
+from viaduct.world.export import choice
+from viaduct.world.export.recorder import Recorder
+from viaduct.world.export.trained import Comparison
 from viaduct.world.shares import courier
 
 TRIES = 20000 if harness.FULL else 1500
@@ -196,3 +202,18 @@ def test_only_a_whole_value_of_a_lender_reaches_the_unpickler(seed: int) -> None
 
     with mock.patch.multiple(courier, URGENT_BYTES_MAX=16, BODY_BYTES_MAX=32, VALUE_BYTES_MAX=100):
         feed((damaged() for _ in range(TRIES)), target, ValueError)
+
+
+def test_a_record_that_is_taken_can_be_compared(seed: int) -> None:
+    model, stored = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.BatchNorm1d(2)), []
+    recorder = Recorder(0, False, stored.append, int)
+    recorder.before_step(torch.optim.SGD(model[0].parameters(), 1))
+    valid = record.decode(stored[0])
+
+    def target(data: bytes) -> None:
+        saved = choice.Saved("model.pt", "bare", choice.Written(1, 0))
+        comparison = Comparison([record.decode(data), valid], saved)
+        with contextlib.suppress(ExportError):
+            comparison.of_module(model, ())
+
+    feed(forms(json.loads(stored[0]), seed), target, ValueError)

@@ -35,9 +35,13 @@ def merge_adapters(model: torch.nn.Module) -> bool:
     from peft.utils import ModulesToSaveWrapper
     found = False
     for name, child in list(model.named_children()):
-        if isinstance(child, BaseTunerLayer):
-            child.merge(safe_merge=True)
-            setattr(model, name, child.get_base_layer())
+        if isinstance(layer := getattr(child, "token_adapter", child), BaseTunerLayer):
+            try:
+                layer.merge(safe_merge=True)
+            except (RuntimeError, ValueError) as why:
+                raise ExportError(f"PEFT cannot merge the adapter: {why} Export without: "
+                                  "export.to=[safetensors]") from None
+            setattr(model, name, layer.get_base_layer())
         elif isinstance(child, ModulesToSaveWrapper):
             setattr(model, name, child.modules_to_save[child.active_adapters[0]])
         elif not merge_adapters(child):

@@ -27,9 +27,20 @@ from ..compress.trial import is_too_large
 from ..loop.data.loader import Loader
 from ..loop.errors import DataError
 from ..loop.phases.export import OneReader
-from ..world.export import choice, edits, files, models, own_loading, sent_script, stage, work
+from ..world.export import (
+    adapters,
+    choice,
+    edits,
+    files,
+    models,
+    own_loading,
+    sent_script,
+    stage,
+    work,
+)
 from ..world.export.one_process import OF_A_RANK, hidden_ranks
 from ..world.export.source import Source
+from ..world.export.trained import Comparison
 from . import wishes
 from .channels import size_of
 from .export import StudentExport, StudentWork
@@ -80,7 +91,8 @@ def load_teacher(options: dict[str, Any], opened: set[str], run: Path, scratch: 
             f"export.script now takes other weights ({taken.saved.path}) than in the first run's "
             "export. Undo that change. Or export the first run again with export.shrink=null "
             "export.prune=null export.recover=null export.quantize=null, and then recover it")
-    model = models.load(taken.saved.kind, taken.weights, options.get("model"))
+    model = models.load(taken.saved.kind, taken.weights, options.get("model"),
+                        Comparison.of(source.copy, taken.saved, options))
     return Teacher(model.cpu().eval(), sha256, taken)
 
 
@@ -228,7 +240,7 @@ def _export(request: dict[str, Any], options: dict[str, Any], opened: set[str]) 
     if teacher.taken.left_out:
         say("leaves out what the program has saved beside the weights: "
             + choice.counted(teacher.taken.left_out))
-    return {**answer, "base_model": models.base_name(saved),
+    return {**answer, "base_model": adapters.base_name(saved),
             **({"warning": teacher.taken.doubt} if teacher.taken.doubt else {})}
 
 

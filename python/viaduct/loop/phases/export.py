@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 import sys
 import traceback
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from types import TracebackType
 from typing import Any
@@ -18,6 +18,8 @@ import torch
 from ... import export as files
 from ... import safetensors_header
 from ...common.native import hdf5
+from ...common.record import comparing, matching
+from ...common.record.format import decode_settings
 from ...common.settings import DataSource
 from ...common.tensors.inventory import Inventory
 from ...common.tensors.local_shards import canonical_name, local, unwrap
@@ -39,9 +41,13 @@ from ..mesh.site import Site
 from ..mixture import Mixture, Openers
 from ..run import Batch, Samples
 from ..state.capture import State
+from ..state.reader import Source
 from ..state.tensor_file import memory_of, row_major
 from .base import ShortRun
 from .model_call import Call
+
+NO_RECORD = ("The model's settings were not compared with those of the training, because the "
+             "checkpoint has no record of them.")
 
 
 class OneReader:
@@ -211,15 +217,18 @@ class ExportRun(ShortRun):
         others, folder = other_modules(self.model, self.state), Path(self.request["folder"])
         is_trial = self.request.get("trial")
         is_average = not is_trial and not hdf5.files_of(folder)
+        told: dict[str, str] = {}
         if not is_trial and (is_average or others or self.runs_model
                              or hasattr(unwrap(self.model), "save_pretrained")):
             others = restore_modules(self._site, self.model, self.state,
-                                     self.options.get("module"), folder)
+                                     self.options.get("module"), folder,
+                                     lambda: told.update(uncompared=NO_RECORD))
         work = OwnWork(self, list(others.values()))
         for name, module in others.items() if self.request["safetensors"] and not is_trial else ():
             _save(module, Path(work.folder("float"), f"state-{name}.safetensors"))
         apart = _exported_apart(work.model, work.trained, others)
         answer = work.run_all() if self.runs_model else work.run_without_samples()
+        answer.update(told)
         warnings = []
         if not is_trial and (edited := facts.edited_since_training(self.request.get("run", ""))):
             warnings.append(f"The export ran another version of {edited[0]} than the training. If "
@@ -247,7 +256,8 @@ def _exported_apart(module: torch.nn.Module, trained: torch.nn.Module,
 
 
 def restore_modules(site: Site, model: torch.nn.Module, state: Mapping[str, object],
-                    module: torch.nn.Module | None, folder: Path) -> dict[str, torch.nn.Module]:
+                    module: torch.nn.Module | None, folder: Path,
+                    on_no_record: Callable[[], None] = lambda: None) -> dict[str, torch.nn.Module]:
     """The modules only: the state of optimizers would take twice their memory.
 
     module: that of run.export. Returns the modules of the state that the checkpoint has.
@@ -255,9 +265,12 @@ def restore_modules(site: Site, model: torch.nn.Module, state: Mapping[str, obje
     check_whole(model, folder)
     others = other_modules(model, state)
     if hdf5.files_of(folder):
-        restore(site, model, {key: value for key, value in state.items()
-                              if other_modules(model, {key: value})}, folder)
+        source = restore(site, model, {key: value for key, value in state.items()
+                                       if other_modules(model, {key: value})}, folder)
+        if not take_settings(model, source):
+            on_no_record()
         return others
+    on_no_record()
     # A checkpoint of `viaduct ckpt merge` has only the model.
     lacking = {id(p) for other in others.values() for p in other.parameters()}
     lacking -= {id(p) for p in model.parameters()}
@@ -268,9 +281,25 @@ def restore_modules(site: Site, model: torch.nn.Module, state: Mapping[str, obje
     return {}
 
 
-def restore(site: Site, model: torch.nn.Module, named: dict[str, object], folder: Path) -> None:
+def restore(site: Site, model: torch.nn.Module, named: dict[str, object], folder: Path) -> Source:
     source = Checkpoints(folder.parent, site, "", 0, {}).open(hdf5.script_of(folder)["label"])
     State(site, model, named).restore(source, 0, early=True)
+    return source
+
+
+def take_settings(model: torch.nn.Module, source: Source) -> bool:
+    """The script has run only up to its first step. False: the checkpoint has no record."""
+    texts = dict.fromkeys(filter(None, (tree.get("settings") for tree in source.trees.values())))
+    try:
+        for text in texts:
+            comparing.take_settings(model, decode_settings(str(text).encode()))
+    except ValueError as why:
+        raise ExportError(f"cannot read the record of the model that trained: {why}") from None
+    except matching.Mismatch as why:
+        raise ExportError(f"the script's model is not the one that trained: {why}. Let the script "
+                          "set that before its loop if VIADUCT_PHASE is export, and run `viaduct "
+                          "export RUN`") from None
+    return bool(texts)
 
 
 def check_whole(model: torch.nn.Module, folder: Path) -> None:

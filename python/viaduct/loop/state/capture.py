@@ -9,6 +9,7 @@ from typing import Any
 import torch
 
 from ...common.native import hdf5
+from ...common.record.survey import SettingsText
 from ...common.tensors import generators, hashes
 from ...common.tensors.inventory import Inventory
 from ...common.tensors.local_shards import box_of, local
@@ -41,6 +42,7 @@ class State:
         self._listing: tuple[Any, Any] = None, None
         self._first: FirstValues | None = None
         self._shapes: set[tuple[int, ...]] | None = None
+        self._settings = SettingsText()
 
     def _inventory(self) -> Inventory:
         return Inventory(self._model, self._named)
@@ -127,6 +129,7 @@ class State:
         tree.update(parameters=rows, gradients=sorted(gradients), model=self._listed(inventory),
                     generators=writer.write(generators.get(inventory.gpus), "generators", True),
                     own=writer.write(own, "run", True))
+        tree.update(settings=self._settings.of(self._model))    # for the export
         if self._first and self._first.text:
             tree.update(first=self._first.text, at_loop=self._first.at_loop)
         if self._site.size > 1:

@@ -99,7 +99,7 @@ def _try_cuts(source: Any, saved: Any, options: dict[str, Any]) -> None:
     import transformers
 
     from ...shrink.student import cuts_of
-    from .models import TASKS
+    from .adapters import TASKS
     if saved.kind == "adapter":
         adapter = source.settings(saved, "adapter_config.json")
         config = transformers.AutoConfig.from_pretrained(adapter["base_model_name_or_path"],

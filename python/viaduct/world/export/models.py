@@ -15,15 +15,14 @@ import torch
 from ...compress import pretrained
 from ...compress.needs import ExportError
 from ...compress.tensor_file import load_file
+from . import adapters
+from .choice import Saved, Written
 from .saves.tensors import Tensor
+from .trained import Comparison
 
 GIVE_MODEL = ('Write a file whose function export() returns {"model": MODULE, "eval": DATA}, and '
               "run `viaduct export RUN export.script=FILE.py`")
 NO_CONFIG = f"the program has saved weights without a config.json. {GIVE_MODEL}"
-TASKS = {"CAUSAL_LM": "AutoModelForCausalLM", "SEQ_2_SEQ_LM": "AutoModelForSeq2SeqLM",
-         "SEQ_CLS": "AutoModelForSequenceClassification", "FEATURE_EXTRACTION": "AutoModel",
-         "TOKEN_CLS": "AutoModelForTokenClassification",
-         "QUESTION_ANS": "AutoModelForQuestionAnswering"}
 MADV_PAGEOUT = 21       # unlike MADV_DONTNEED, it loses no change that a hook has made
 PAGED_BYTES = 1 << 20
 
@@ -82,52 +81,17 @@ def try_shapes(model: torch.nn.Module, saved: Mapping[str, Tensor]) -> None:
             raise
 
 
-def base_name(folder: Path) -> str | None:
-    path = folder / "adapter_config.json"
-    return json.loads(path.read_bytes()).get("base_model_name_or_path") if path.exists() else None
-
-
-def _base(folder: Path, saved: dict[str, torch.Tensor]) -> Any:
-    import transformers
-    name = base_name(folder)
-    if not name:
-        raise ExportError(f"the adapter does not name its base model. {GIVE_MODEL}")
-    task = json.loads((folder / "adapter_config.json").read_bytes()).get("task_type")
-    try:
-        config = transformers.AutoConfig.from_pretrained(name, trust_remote_code=False)
-        for key, tensor in saved.items():
-            if key.endswith((".classifier.weight", ".classifier.out_proj.weight", ".score.weight")):
-                config.num_labels = len(tensor)
-        kind = getattr(transformers, TASKS.get(task) or (config.architectures or [""])[0])
-        model, told = kind.from_pretrained(name, config=config, use_safetensors=True,
-                                           trust_remote_code=False, output_loading_info=True)
-    except (OSError, ValueError, AttributeError) as why:
-        raise ExportError(f"the adapter needs its base model '{name}' on this machine, as "
-                          f"safetensors and without code of its own: {why}") from None
-    for key in sorted(told["missing_keys"]):
-        if f"base_model.model.{key}" not in saved:
-            raise ExportError(f"neither the adapter nor '{name}' has the weight {key}. Let the "
-                              "program save the merged model")
-    return model
-
-
-def _with_adapter(base: Any, weights: Path) -> torch.nn.Module:
-    import peft
-    saved = load_file(str(weights))
-    model = peft.PeftModel.from_pretrained(_base(weights.parent, saved) if base is None else base,
-                                           str(weights.parent), torch_device="cpu")
-    # PEFT only warns of a mismatch.
-    needed = peft.get_peft_model_state_dict(model, save_embedding_layers=False).keys()
-    odd = (needed - saved.keys()) | (saved.keys() - needed - model.state_dict().keys())
-    if odd:
-        raise ExportError(f"the adapter does not fit its base model: only one has {min(odd)}")
-    return model
-
-
-def load(kind: str, weights: Path, given: torch.nn.Module | None) -> torch.nn.Module:
-    """given: by export.script. For an adapter, it is the base model."""
+def load(kind: str, weights: Path, given: torch.nn.Module | None,
+         comparison: Comparison | None = None) -> torch.nn.Module:
+    """The model that trained. given: by export.script. For an adapter, it is the base model."""
+    comparison = comparison or Comparison([], Saved(weights.name, kind, Written(0, 0)))
     if kind == "adapter":
-        return _with_adapter(given, weights)
+        return adapters.load(given, weights, comparison)
+    comparison.of_module(model := _whole(kind, weights, given))
+    return model
+
+
+def _whole(kind: str, weights: Path, given: torch.nn.Module | None) -> torch.nn.Module:
     if given is not None:
         tensors = load_file(str(weights))
         with _paging_out(given, tensors):
@@ -147,7 +111,7 @@ def load(kind: str, weights: Path, given: torch.nn.Module | None) -> torch.nn.Mo
 
 def tokenizer_of(folder: Path) -> Any:
     """The saved one, or else that of an adapter's base model. None if there is none."""
-    has_own, base = (folder / "tokenizer_config.json").exists(), base_name(folder)
+    has_own, base = (folder / "tokenizer_config.json").exists(), adapters.base_name(folder)
     if not has_own and not base:
         return None
     from transformers import AutoTokenizer

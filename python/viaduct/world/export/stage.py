@@ -19,6 +19,7 @@ from ...compress.needs import ExportError, check_packages, outlasts_training, wi
 from ...compress.progress import say
 from . import choice, edits, files, one_process, own_loading
 from .source import Source
+from .trained import Comparison
 
 OPTIONS = ("weights", "model", "eval", "calibration", "metric", "inputs", "tokenizer", "train",
            "loss", "student")
@@ -126,12 +127,15 @@ def export_saved(request: dict[str, Any], options: dict[str, Any],
     warning = finite.check(weights, saved.kind == "adapter", has_diverged)
     answer: dict[str, Any] = {"models": [{"folder": "float", "format": "safetensors",
                                           "method": "float", "passed": True, "published": True}]}
+    comparison = Comparison.of(source.copy, saved, options)
     if request["formats"] or options.keys() & {"model", "eval"}:
         from .work import export
-        answer = export(request, options, saved.kind, weights, answer)
+        answer = export(request, options, saved.kind, weights, answer, comparison)
+    else:
+        comparison.of_files(weights)
     if warning := " ".join(filter(None, [warning, doubt])):
         answer["warning"] = warning
-    answer.update(pretrained=True, saved={
+    answer.update(pretrained=True, uncompared=comparison.uncompared, saved={
         "path": saved.path if saved.entry is None else f"{saved.path}:{saved.entry}",
         "step": saved.written.step, "sha256": files.sha256_of(weights),
         "left_out": choice.counted(left_out)})

@@ -20,13 +20,17 @@ from torch.utils.data import (
 from ...compress import pretrained
 from ...compress.batches import Data, Inputs, forward_names, is_indexed, values_of
 from ...compress.needs import ExportError
+from ...compress.onnx_file import difference
+from ...compress.pipeline import MERGE_BOUND
 from ...compress.progress import say
 from ...compress.search import Gate
 from ...compress.trial import is_too_large
 from ...export import Work
-from . import models
+from . import adapters, models
+from .trained import Comparison
 
 BATCHES, BATCH_SIZE, TOKENS = 16, 8, 128
+PROBE_TOKENS = 8
 
 
 class OwnText:
@@ -136,18 +140,54 @@ class SavedWork(Work):
         return dict(zip(given, doubled)) if isinstance(given, dict) else tuple(doubled)
 
 
+def _probe(model: Any) -> dict[str, torch.Tensor] | None:
+    """Random inputs for a model of transformers that reads only tokens, or only images."""
+    config, generator = model.config, torch.Generator().manual_seed(0)
+    if model.main_input_name == "input_ids" and hasattr(config, "vocab_size"):
+        tokens = torch.randint(config.vocab_size, (1, PROBE_TOKENS), generator=generator)
+        end = getattr(config, "eos_token_id", None)
+        if isinstance(end, int) and end < config.vocab_size:
+            tokens[0, -1] = end     # BART classifies there
+        return {"input_ids": tokens, "attention_mask": torch.ones_like(tokens),
+                **({"decoder_input_ids": tokens} if config.is_encoder_decoder else {})}
+    if model.main_input_name == "pixel_values" and hasattr(config, "num_channels"):
+        size = getattr(config, "image_size", 224)
+        return {"pixel_values": torch.randn(1, config.num_channels, *(
+            [size] * 2 if isinstance(size, int) else size), generator=generator)}
+    return None
+
+
+def _merge(model: torch.nn.Module, inner: Any) -> bool:
+    """Returns whether the model of transformers now computes what the whole did."""
+    if getattr(getattr(model, "active_peft_config", None), "is_prompt_learning", False):
+        raise ExportError("a learned prompt cannot be merged into the weights. Export without: "
+                          "export.to=[safetensors]")
+    if (inputs := _probe(inner)) is None:
+        return pretrained.merge_adapters(model)
+    with torch.no_grad():
+        before = model.float()(**inputs)[0]
+        if not pretrained.merge_adapters(model):
+            return False
+        gap = difference((inner(**inputs)[0],), (before,))
+    if gap > MERGE_BOUND:
+        raise ExportError(f"merging the adapters changes the model's output by {gap:.1e} of its "
+                          "largest value. Export without: export.to=[safetensors]")
+    return True
+
+
 def _unjudged(request: dict[str, Any], model: torch.nn.Module, tokenizer: Any) -> list[Any]:
     """Without samples, only a folder with the same weights can be written."""
     if not request["formats"]:
         return []
     inner, folder = pretrained.find(model), Path(request["dir"], "huggingface")
+    dtype = getattr(inner, "dtype", torch.float32)
     is_whole = inner is model or (inner is not None and hasattr(model, "peft_config")
-                                  and pretrained.merge_adapters(model))
+                                  and _merge(model, inner))
     if request["formats"] != ["huggingface"] or not is_whole:
         raise ExportError(f"the export needs samples for a {type(model).__name__}. Write a file "
                           'whose function export() returns {"eval": DATA}, and add '
                           "export.script=FILE.py to `viaduct run` or `viaduct export RUN`")
-    pretrained.save(inner, tokenizer, inner.dtype, folder)
+    pretrained.save(inner, tokenizer, dtype, folder)
     pretrained.load(folder, "auto")     # as a server must
     return [{**Gate(0, 0, 0).judge(folder, "huggingface", "float", None, None), "published": True}]
 
@@ -176,9 +216,9 @@ def copy_processors(saved: Path, into: Path) -> None:
 
 
 def export(request: dict[str, Any], options: dict[str, Any], kind: str, weights: Path,
-           plain: dict[str, Any]) -> dict[str, Any]:
+           plain: dict[str, Any], comparison: Comparison | None = None) -> dict[str, Any]:
     """plain: the answer for the saved files alone."""
-    model = models.load(kind, weights, options.get("model")).cpu().eval()
+    model = models.load(kind, weights, options.get("model"), comparison).cpu().eval()
     if "tokenizer" not in options:
         options["tokenizer"] = models.tokenizer_of(weights.parent)
     if options.keys() & {"eval", "train"}:
@@ -193,4 +233,4 @@ def export(request: dict[str, Any], options: dict[str, Any], kind: str, weights:
     else:
         answer = {"models": plain["models"] + _unjudged(request, model, options["tokenizer"])}
     copy_processors(weights.parent, Path(request["dir"], "huggingface"))
-    return {**answer, "base_model": models.base_name(weights.parent)}
+    return {**answer, "base_model": adapters.base_name(weights.parent)}

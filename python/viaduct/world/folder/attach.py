@@ -28,6 +28,7 @@ from .program.watcher import Chunks, Watcher
 
 if TYPE_CHECKING:
     from ..divergence import Weights
+    from ..export.recorder import Recorder
 
 PARTS_MAX = 1024     # of one step
 SAMPLED_TENSORS, SAMPLED_WEIGHTS = 16, 32      # of an optimizer, and of each of those
@@ -146,6 +147,7 @@ class Steps:
         self._watch, self._calls, self.pid = watch, calls, 0
         self.watcher: Watcher | None = None
         self.weights: Weights | None = None
+        self.recorder: Recorder | None = None
         self.has_optimizer: bool | None = None
         self.must_tell = self.has_gradients = self.checks_export = False
         self._done: MutableMapping[tuple[int, int], object] = weakref.WeakValueDictionary()
@@ -157,6 +159,8 @@ class Steps:
             return
         if self.weights:
             self.weights.add_optimizer(optimizer)
+        if self.recorder:
+            self.recorder.before_step(optimizer)
         is_further = 0 < len(self._done) < PARTS_MAX and _part(optimizer) not in self._done
         if self._is_open or is_further:
             return
@@ -196,6 +200,8 @@ class Steps:
         return True
 
     def _check_save(self) -> None:
+        if self.recorder:
+            self.recorder.at_save()
         if self.must_tell:
             channel.ask("has_saved")
         if self.weights:
@@ -211,6 +217,8 @@ class Steps:
                                      for each in gc.get_objects())
         if not self.has_optimizer and self.weights:
             self.weights.add_leaves(outputs)
+        if not self.has_optimizer and self.recorder:
+            self.recorder.before_step(None)
         if not self.has_optimizer and self._look():
             channel.stepped()
 
@@ -224,6 +232,8 @@ class Steps:
     def at_exit(self) -> None:
         if os.getpid() != self.pid:
             return
+        if self.recorder:
+            self.recorder.at_exit()
         if self.watcher:
             self.watcher.write_extras(channel.steps())
             self.watcher.before_end()
@@ -244,6 +254,14 @@ def _weights(rank: int, journal: Journal | None) -> Weights:
             channel.ask("weights", step=step, has_nan=has_nan)
 
     return Weights(channel.HAD_NAN in os.environ, tell, channel.steps)
+
+
+def _recorder(place: Place, journal: Journal) -> Recorder:
+    from ..export.recorder import Recorder
+    recorder = Recorder(place.rank, place.size == 1,
+                        functools.partial(journal.set_record, place.rank))
+    recorder.watch_writers(functools.partial(writes.inside, journal.root))
+    return recorder
 
 
 def order_calls(place: Place) -> None:
@@ -285,6 +303,7 @@ def attach(place: Place) -> None:
                           functools.partial(writes.note, os.environ[channel.VARIABLE]))
         elsewhere.install(journal.root, home_of(place.sites[place.site].name))
         direct_calls.install(journal.root)
+        steps.recorder = _recorder(place, journal)
         os.environ[board.BELOW_RANK] = "1"
     steps.weights = _weights(place.rank, journal)
     # torch.compiler.disable would import the compiler, which takes seconds.

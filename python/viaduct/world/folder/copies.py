@@ -434,7 +434,8 @@ class Copies:
                                 {path: entry for path, entry in shelf.newest.entries.items()
                                  if entry.kind == entries.LOG}, aside)
         tell_aside(self._link, shelf, aside, "another site has written other files of these names")
-        for *_, path in journal.extras():     # a change of the key would not reach them
+        # A change of the key would not reach them.
+        for path in *(row[-1] for row in journal.extras()), *journal.records():
             path.unlink()
         self.close()
         if self._sign:

@@ -71,6 +71,10 @@ def _state(listing: Listing) -> dict[str, object]:
                if entry.kind == entries.LINK}}
 
 
+def _records(extras: dict[str, str]) -> dict[str, str]:
+    return {name: digest for name, digest in extras.items() if name.startswith(stored.RECORD)}
+
+
 class Shelf:
     def __init__(self, place: Place, gatherer: Gatherer, generation: int, keep: int) -> None:
         self._place, self.gatherer, self._generation = place, gatherer, generation
@@ -362,7 +366,8 @@ class Shelf:
 
         The ranks write Viaduct's own state only at their next step.
         """
-        if not (copy := self.newest) or copy.extras.keys() - {doubtful.EXTRA} or not (
+        if not (copy := self.newest) or (
+                copy.extras.keys() - {doubtful.EXTRA, *_records(copy.extras)}) or not (
                 save := repeats.written(history, clock, logs)):
             return False
         self._patterns.add(copy.entries, self.doubts)
@@ -422,7 +427,8 @@ class Shelf:
             own = self._extras(journal, label), hooks.logs(cuts.LAST_MOMENT)
             holds.enter_context(gatherer.holding([*(own[0] or {}).values(),
                                                   *keys_of(own[1].values())]))
-            carried = self.newest.extras if self.newest and label["step"] == self.step else {}
+            before = self.newest.extras if self.newest else {}
+            carried = before if label["step"] == self.step else _records(before)
             told = self._sites.share([carried, *own, label.get("rates", {}), doubts or {},
                                       self.unused_step])
             label["rates"] = told[0][3]
@@ -435,6 +441,9 @@ class Shelf:
                 raise Overwritten("the state of the local steps")
             extras = {name: digest for column in (0, 1) for each in reversed(told)
                       for name, digest in each[column].items() if name != doubtful.EXTRA}
+            if new := {name for each in told for name in _records(each[1])}:
+                for name in _records(extras).keys() - new:      # an earlier start had other ranks
+                    del extras[name]
             parts = self._settled.parts * hooks.is_split
             if parts:
                 claims = self._settled.above(path for each in told for path in each[2]) | claims
@@ -496,4 +505,8 @@ class Shelf:
                                                     path.stat().st_size).sha256
                 except (FileNotFoundError, ViaductError):   # pruned, or of an earlier key
                     return None
+        for path in journal.records():
+            with contextlib.suppress(OSError, ViaductError):    # no copy waits for a record
+                data = b"".join(stored.read_file(path))
+                found[path.name.partition(".")[0]] = self._catalog.add([data], len(data)).sha256
         return found

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from ..files import cached, disk, entries
+from ..files import cached, disk, entries, stored
 from ..saves import cuts
 
 MARKS_KEPT = 32
@@ -261,6 +261,15 @@ class Journal:
             (self.folder / "hold").unlink()
 
     # ---- state of Viaduct's own that belongs to a save ----
+    def records(self) -> list[Path]:
+        """Lists the newest record of each rank. A rank writes it only after a change."""
+        cached.refresh(self.folder)
+        return sorted(self.folder.glob(f"{stored.RECORD}*"))
+
+    def set_record(self, rank: int, data: bytes) -> None:
+        made = stored.write_file(self.folder / f".record-{rank}", [data])
+        made.replace(made.with_name(made.name[1:]))
+
     def extras(self) -> list[tuple[int, int, str, Path]]:
         """Lists the step, moment, name and file of each extra state, the oldest first."""
         return sorted((int(words[1]), int(words[2]), words[3], path)

@@ -26,6 +26,7 @@ UNSURE_CHARS_MAX = 100      # of the names in a label whose files may not fit it
 INDEX, PACK, LARGE = "state-index.json", "state-pack-", "state-file-"
 SMALL_BYTES, PACK_BYTES = 1 << 20, 32 << 20
 EXTRA_NAME = re.compile(r"[a-z0-9-]{1,64}")
+RECORD = "record-"      # and a rank: the extra that describes its models
 _BLOB = re.compile(PACK + "[0-9a-f]{1,16}|" + LARGE + "[0-9a-f]{64}")
 
 

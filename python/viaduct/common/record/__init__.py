@@ -1,0 +1,1 @@
+"""What identifies the model that has trained."""

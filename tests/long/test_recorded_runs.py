@@ -1,0 +1,66 @@
+"""Whole runs whose exports must be the model that trained, or be refused."""
+import json
+import subprocess
+from pathlib import Path
+
+import harness
+import pytest
+import torch
+import transformers
+from loop import own_runs
+from world.runs import World
+
+SCRIPTS = Path(harness.ROOT, "tests/world/scripts")
+
+
+@pytest.fixture
+def base(workspace):
+    torch.manual_seed(0)
+    transformers.LlamaForCausalLM(transformers.LlamaConfig(
+        vocab_size=33, hidden_size=16, intermediate_size=32, num_hidden_layers=1,
+        num_attention_heads=2, max_position_embeddings=16, initializer_range=0.3,
+    )).save_pretrained(workspace / "base")
+    return workspace / "base"
+
+
+def world_of(base, *ways, **top):
+    return World(base.parent, SCRIPTS / "recorded.py", base, base.parent / "outputs.pt", *ways,
+                 saves="out", resume_args=[], export={"to": ["huggingface"]}, **top)
+
+
+@pytest.mark.parametrize(("way", "top", "uncompared"), [
+    ("fsdp2", {}, ""), ("fsdp1", {}, "flattened"), ("killed", {}, ""),
+    ("local-steps", {"sync": {"between": {"mode": "local", "every": 3, "growth": 0}}}, "")])
+def test_the_export_computes_what_has_trained(base, way, top, uncompared):
+    world = world_of(base, way, **top)
+    said = world.completed()["export"].get("uncompared", "")
+    assert uncompared in said and bool(said) == bool(uncompared)
+    assert said in (world.dir / "export/card/model-card.md").read_text()
+    model = transformers.AutoModelForCausalLM.from_pretrained(world.dir / "export/huggingface")
+    live = torch.load(base.parent / "outputs.pt")
+    torch.testing.assert_close(model(live["tokens"]).logits, live["logits"], rtol=0, atol=1e-3)
+    assert model.generation_config.eos_token_id == [7, 2]
+
+
+def test_an_encrypted_run_has_an_encrypted_record(base):
+    subprocess.run(["age-keygen", "-o", base / "run.key"], check=True, capture_output=True)
+    world = world_of(base, ranks=(1,), encryption={"key": str(base / "run.key")})
+    assert "uncompared" not in world.completed()["export"]
+    assert not any(b"lora_A.default" in path.read_bytes()
+                   for path in (world.dir / "state").rglob("*") if path.is_file())
+
+
+def test_one_changed_number_in_another_ranks_shard_is_found(base):
+    world = world_of(base, "fsdp2", "changed")
+    world.start().wait()
+    assert "lm_head.weight, and the export has other values" in " ".join(world.terminal().split())
+    assert not (world.dir / "export/huggingface").exists()
+    assert (world.site("a") / "out/adapter_model.safetensors").exists()
+
+
+def test_an_own_loop_keeps_the_stop_token_that_it_has_set_while_training(base):
+    spec = own_runs.write_spec(base.parent, SCRIPTS / "recorded_loop.py", base, ranks=(1,),
+                               export={"to": ["huggingface"]})
+    assert "uncompared" not in own_runs.completed(spec)["export"]
+    generation = base.parent / "run/export/huggingface/generation_config.json"
+    assert json.loads(generation.read_text())["eos_token_id"] == [7, 2]
