@@ -26,7 +26,7 @@ class Folder:
 
     def __init__(self, top, monkeypatch):
         self.top, self.path, self.steps = top, top / "out", {}
-        self.entries, self.contents = {}, {}
+        self.entries, self.contents, self.extras = {}, {}, {}
         self.path.mkdir()
         monkeypatch.setattr(source.stored, "Copy", self._copy)
         monkeypatch.setattr(source, "CopyFile", Content)

@@ -100,15 +100,15 @@ def _described(source: Any, saved: Any) -> Any:
     import transformers
 
     from ...compress.needs import ExportError
-    from . import models
+    from . import adapters, models
     if saved.kind == "bare":
         raise ExportError(models.NO_CONFIG)
     if saved.kind == "adapter":
         adapter = source.settings(saved, "adapter_config.json")
         if not (base := adapter.get("base_model_name_or_path")):
-            raise ExportError(models.NO_BASE)
+            raise ExportError(adapters.NO_BASE)
         config = transformers.AutoConfig.from_pretrained(base, trust_remote_code=False)
-        name = models.TASKS.get(adapter.get("task_type"), "AutoModel")
+        name = adapters.TASKS.get(adapter.get("task_type"), "AutoModel")
     else:
         said = source.settings(saved, "config.json")
         name = models.class_name(said, posixpath.join(saved.folder, "modules.json") in source.files)
@@ -124,6 +124,7 @@ def _try(source: Any, options: dict[str, Any], formats: list[str]) -> None:
     from . import doubts
     from .saves import entries, tensors
     from .source import naming
+    from .trained import Comparison
 
     model, shrinks = options.get("model"), os.environ.get(shrinking.VARIABLE)
     saved = doubts.settled(source, options, True, read=[])     # that needs the model's values
@@ -138,6 +139,10 @@ def _try(source: Any, options: dict[str, Any], formats: list[str]) -> None:
     elif "eval" in options or formats:
         with contextlib.suppress(OSError, ValueError):      # the base may need a download
             _described(source, saved)
+    else:
+        Comparison.of(source.copy, saved, options).of_shapes(
+            {name: each.shape for name, each in weights.tensors.items()},
+            lambda: source.settings(saved, "config.json"))
     readable = {name: each for name, each in weights.tensors.items() if not each.problem}
     with naming(saved.path):
         file = tensors.Stream(tensors.encoded(readable))
