@@ -15,15 +15,14 @@ import torch
 from ...compress import pretrained
 from ...compress.needs import ExportError
 from ...compress.tensor_file import load_file
+from . import adapters
+from .choice import Saved, Written
 from .saves.tensors import Tensor
+from .trained import Comparison
 
 GIVE_MODEL = ('Write a file whose function export() returns {"model": MODULE, "eval": DATA}, and '
               "run `viaduct export RUN export.script=FILE.py`")
 NO_CONFIG = f"the program has saved weights without a config.json. {GIVE_MODEL}"
-TASKS = {"CAUSAL_LM": "AutoModelForCausalLM", "SEQ_2_SEQ_LM": "AutoModelForSeq2SeqLM",
-         "SEQ_CLS": "AutoModelForSequenceClassification", "FEATURE_EXTRACTION": "AutoModel",
-         "TOKEN_CLS": "AutoModelForTokenClassification",
-         "QUESTION_ANS": "AutoModelForQuestionAnswering"}
 MADV_PAGEOUT = 21       # unlike MADV_DONTNEED, it loses no change that a hook has made
 PAGED_BYTES = 1 << 20
 
@@ -38,8 +37,7 @@ def _fill(model: torch.nn.Module, tensors: Mapping[str, torch.Tensor]) -> None:
         model.load_state_dict({**{name: tied[id(each)] for name, each in own.items()
                                   if id(each) in tied}, **saved})
     except RuntimeError as why:
-        raise ExportError(f"the model of export.script is not the saved one: {_hint(saved, own)}"
-                          f"{why}") from None
+        raise ExportError(f"the model of export.script is not the saved one: {why}") from None
 
 
 @contextlib.contextmanager
@@ -62,16 +60,6 @@ def _paging_out(model: torch.nn.Module, mapped: Mapping[str, torch.Tensor]) -> I
         yield
 
 
-def _hint(saved: Mapping[str, object], own: Mapping[str, object]) -> str:
-    """As for the network inside a LightningModule."""
-    first = next(iter(own), "")
-    for prefix in (name.removesuffix(first) for name in saved if name.endswith(f".{first}")):
-        if all(prefix + name in saved for name in own):
-            return (f"the save has it under '{prefix[:-1]}'. Return the module around it, or "
-                    'name that entry, as in {"weights": ":state_dict.model"}. ')
-    return ""
-
-
 def try_shapes(model: torch.nn.Module, saved: Mapping[str, Tensor]) -> None:
     """Raises what the loading would raise, without reading the values."""
     try:
@@ -82,52 +70,29 @@ def try_shapes(model: torch.nn.Module, saved: Mapping[str, Tensor]) -> None:
             raise
 
 
-def base_name(folder: Path) -> str | None:
-    path = folder / "adapter_config.json"
-    return json.loads(path.read_bytes()).get("base_model_name_or_path") if path.exists() else None
-
-
-def _base(folder: Path, saved: dict[str, torch.Tensor]) -> Any:
+def class_name(config: dict[str, Any], has_modules: bool) -> str:
+    """Of a folder of transformers. has_modules: it has a modules.json."""
+    if has_modules:
+        raise ExportError("the model of sentence-transformers has further modules, such as its "
+                          f"pooling, which the export would lose. {GIVE_MODEL}")
     import transformers
-    name = base_name(folder)
-    if not name:
-        raise ExportError(f"the adapter does not name its base model. {GIVE_MODEL}")
-    task = json.loads((folder / "adapter_config.json").read_bytes()).get("task_type")
-    try:
-        config = transformers.AutoConfig.from_pretrained(name, trust_remote_code=False)
-        for key, tensor in saved.items():
-            if key.endswith((".classifier.weight", ".classifier.out_proj.weight", ".score.weight")):
-                config.num_labels = len(tensor)
-        kind = getattr(transformers, TASKS.get(task) or (config.architectures or [""])[0])
-        model, told = kind.from_pretrained(name, config=config, use_safetensors=True,
-                                           trust_remote_code=False, output_loading_info=True)
-    except (OSError, ValueError, AttributeError) as why:
-        raise ExportError(f"the adapter needs its base model '{name}' on this machine, as "
-                          f"safetensors and without code of its own: {why}") from None
-    for key in sorted(told["missing_keys"]):
-        if f"base_model.model.{key}" not in saved:
-            raise ExportError(f"neither the adapter nor '{name}' has the weight {key}. Let the "
-                              "program save the merged model")
-    return model
+    names: list[str] = config.get("architectures") or [""]
+    if not hasattr(transformers, names[0]):
+        raise ExportError(f"config.json names no class of transformers. {GIVE_MODEL}")
+    return names[0]
 
 
-def _with_adapter(base: Any, weights: Path) -> torch.nn.Module:
-    import peft
-    saved = load_file(str(weights))
-    model = peft.PeftModel.from_pretrained(_base(weights.parent, saved) if base is None else base,
-                                           str(weights.parent), torch_device="cpu")
-    # PEFT only warns of a mismatch.
-    needed = peft.get_peft_model_state_dict(model, save_embedding_layers=False).keys()
-    odd = (needed - saved.keys()) | (saved.keys() - needed - model.state_dict().keys())
-    if odd:
-        raise ExportError(f"the adapter does not fit its base model: only one has {min(odd)}")
-    return model
-
-
-def load(kind: str, weights: Path, given: torch.nn.Module | None) -> torch.nn.Module:
-    """given: by export.script. For an adapter, it is the base model."""
+def load(kind: str, weights: Path, given: torch.nn.Module | None,
+         comparison: Comparison | None = None) -> torch.nn.Module:
+    """The model that trained. given: by export.script. For an adapter, it is the base model."""
+    comparison = comparison or Comparison([], Saved(weights.name, kind, Written(0, 0)))
     if kind == "adapter":
-        return _with_adapter(given, weights)
+        return adapters.load(given, weights, comparison)
+    comparison.of_module(model := _whole(kind, weights, given))
+    return model
+
+
+def _whole(kind: str, weights: Path, given: torch.nn.Module | None) -> torch.nn.Module:
     if given is not None:
         tensors = load_file(str(weights))
         with _paging_out(given, tensors):
@@ -135,19 +100,14 @@ def load(kind: str, weights: Path, given: torch.nn.Module | None) -> torch.nn.Mo
         return given
     if kind == "bare":
         raise ExportError(NO_CONFIG)
-    if weights.with_name("modules.json").exists():
-        raise ExportError("the model of sentence-transformers has further modules, such as its "
-                          f"pooling, which the export would lose. {GIVE_MODEL}")
-    import transformers
-    names = json.loads(weights.with_name("config.json").read_bytes()).get("architectures") or [""]
-    if not hasattr(transformers, names[0]):
-        raise ExportError(f"config.json names no class of transformers. {GIVE_MODEL}")
+    class_name(json.loads(weights.with_name("config.json").read_bytes()),
+               weights.with_name("modules.json").exists())
     return pretrained.load(weights.parent, "auto")      # type: ignore[no-any-return]
 
 
 def tokenizer_of(folder: Path) -> Any:
     """The saved one, or else that of an adapter's base model. None if there is none."""
-    has_own, base = (folder / "tokenizer_config.json").exists(), base_name(folder)
+    has_own, base = (folder / "tokenizer_config.json").exists(), adapters.base_name(folder)
     if not has_own and not base:
         return None
     from transformers import AutoTokenizer
