@@ -164,3 +164,10 @@ def test_static_ranges_that_longer_inputs_exceed_are_not_published(tmp_path):
                                   pytest.param("[" * 100000, id="nested")])
 def test_damaged_metadata_leaves_the_refusal_to_the_graph(text):
     assert onnx_guard.ranges_in({onnx_guard.KEY: text}) == {}
+
+
+def test_a_file_holds_no_path_and_no_source_line(tmp_path):
+    written(Net(lambda x: x.mean(1)), (tokens_of(4, 6),), tmp_path)
+    data = (tmp_path / "model.onnx").read_bytes()
+    assert b"head" in data
+    assert [text for text in (b".py", b"self.embed(tokens)", b"x.mean") if text in data] == []

@@ -131,6 +131,17 @@ def cause_of(error: BaseException) -> str:
     return textwrap.shorten(f"{type(error).__name__}: {line}", 300, placeholder=" ...").rstrip(".")
 
 
+def _drop_notes(model: Any) -> None:
+    """The exporter's notes hold the user's paths and source lines, and outweigh a small model."""
+    from onnxscript import ir
+    for graph in model.graph, *model.functions.values():
+        nodes = list(ir.traversal.RecursiveGraphIterator(graph))
+        values = [value for node in nodes for value in (*node.inputs, *node.outputs) if value]
+        for part in graph, *nodes, *values:
+            for key in part.metadata_props.keys() - {onnx_parts.SCOPES}:
+                del part.metadata_props[key]
+
+
 def _export(module: Outputs, example: Tensors, axes: Sequence[str], path: Path,
             external: bool) -> list[Condition]:
     shapes = tuple({i: torch.export.Dim(name) for i, name in enumerate(axes)} for _ in example)
@@ -138,6 +149,7 @@ def _export(module: Outputs, example: Tensors, axes: Sequence[str], path: Path,
                                      output_names=module.output_names, dynamic_shapes=(shapes,),
                                      dynamo=True, verbose=False, opset_version=OPSET)
     program.model.ir_version = IR_VERSION
+    _drop_notes(program.model)
     program.save(path, external_data=external)
     return sizes.conditions_of(program.exported_program, axes)
 

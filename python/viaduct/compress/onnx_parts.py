@@ -19,6 +19,7 @@ from .memory import release_memory
 from .progress import counted, end_with_parent
 
 PART_BYTES = 128 << 20
+SCOPES = "pkg.torch.onnx.name_scopes"       # the modules of a node, for export.quantize.skip
 PRODUCTS = ["Conv", "ConvTranspose", "Gemm", "MatMul"]
 _JOIN = ("import sys; source, path, *sys.path[:] = sys.argv[1:]; import onnx;"
          "onnx.save(onnx.load(source), path)")

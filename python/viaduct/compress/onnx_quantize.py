@@ -17,7 +17,7 @@ from . import memory, onnx_parts
 from .batches import Tensors
 from .layers import Layers
 from .needs import ExportError
-from .onnx_parts import PRODUCTS
+from .onnx_parts import PRODUCTS, SCOPES
 from .progress import counted, say
 from .search import Way
 
@@ -30,7 +30,7 @@ BLOCK = 32      # weights that share a scale
 def _names_of(node: Any, weights: set[str]) -> list[str]:
     """The modules that a node came from. A fused node tells only by the names of its weights."""
     scopes = next((entry.value for entry in node.metadata_props
-                   if entry.key == "pkg.torch.onnx.name_scopes"), "[]")
+                   if entry.key == SCOPES), "[]")
     names = ast.literal_eval(scopes)[:-1] + [n.rpartition(".")[0] for n in node.input
                                              if n in weights]
     return [name[len("model."):] for name in names if name.startswith("model.")]    # of Outputs
