@@ -143,6 +143,21 @@ def test_default_arguments_get_a_warning(tmp_path: Path, monkeypatch: pytest.Mon
     assert answer == ({"warning": one_process.DEFAULTS} if warns else {})
 
 
+@pytest.mark.parametrize(("line", "is_installed", "warns"), [
+    ("HELP = f'{sys.argv[1:]}'", True, False), ("WIDTH = sys.argv[1:]", False, True),
+    (PARSE, True, True)])
+def test_a_library_may_quote_the_arguments(tmp_path: Path, monkeypatch: pytest.MonkeyPatch,
+                                           line: str, is_installed: bool, warns: bool) -> None:
+    (tmp_path / "more/quoting/cfg").mkdir(parents=True)
+    (tmp_path / "more/quoting/cfg/__init__.py").write_text(f"import argparse, sys\n{line}\n")
+    if is_installed:
+        (tmp_path / "more/quoting-1.0.dist-info").mkdir()
+    monkeypatch.syspath_prepend(tmp_path / "more")
+    answer = tried(tmp_path, monkeypatch, "import quoting.cfg", has_arguments=True)
+    del sys.modules["quoting"], sys.modules["quoting.cfg"]
+    assert answer == ({"warning": one_process.DEFAULTS} if warns else {})
+
+
 @pytest.mark.parametrize(("said", "folder"), [("{}", "script"),
                                               ('{"from_disk": true}', "recovery/script")])
 def test_a_joined_site_reads_the_program_that_the_export_has_read(

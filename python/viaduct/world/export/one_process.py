@@ -7,6 +7,8 @@ import re
 import sys
 import traceback
 from collections.abc import Iterator
+from pathlib import Path
+from types import FrameType
 from typing import Any, Callable
 
 from ...compress.needs import ExportError
@@ -46,13 +48,23 @@ def hidden_ranks() -> Iterator[None]:
         os.environ.update(hidden)
 
 
+def _is_import_of_library(frame: FrameType) -> bool:
+    """Such code may copy the command line into a help text. A parser is a function."""
+    name = frame.f_globals.get("__package__") or ""
+    folders = Path(frame.f_code.co_filename).parents
+    depth = name.count(".") + bool(name)
+    return frame.f_code.co_name == "<module>" and depth < len(folders) and any(
+        folders[depth].glob("*.dist-info"))
+
+
 class _Arguments(list[str]):
     """Parsers such as argparse and click begin with sys.argv[1:]."""
 
     gave_none = False
 
     def __getitem__(self, index: Any) -> Any:
-        self.gave_none |= index == slice(1, None) and len(self) == 1
+        if index == slice(1, None) and len(self) == 1:
+            self.gave_none |= not _is_import_of_library(sys._getframe(1))
         return super().__getitem__(index)
 
 
