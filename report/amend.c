@@ -49,13 +49,24 @@ static int complete_scrape(const char *run_dir, struct err *err)
     return rc;
 }
 
+static bool is_of_export(const char *error)
+{
+    return error && strncmp(error, EXPORT_FAILED, strlen(EXPORT_FAILED)) == 0;
+}
+
+bool report_failed_in_export(const char *run_dir)
+{
+    char error[256];
+    report_text(run_dir, "error", error, sizeof error);
+    return is_of_export(error);
+}
+
 int report_exported(const char *run_dir, struct err *err)
 {
     char path[PATH_MAX + 32];
     snprintf(path, sizeof path, "%s/report.json", run_dir);
     json_t *all = json_load_file(path, 0, NULL);
-    const char *error = json_string_value(json_object_get(all, "error"));
-    if (!error || strncmp(error, EXPORT_FAILED, strlen(EXPORT_FAILED)) != 0) {
+    if (!is_of_export(json_string_value(json_object_get(all, "error")))) {
         json_decref(all);
         return 0;
     }

@@ -171,6 +171,8 @@ int report_close(const char *run_dir, const char *name, const char *status, cons
 
 /* Merges a renewed RUN/export/result.json into the report of a run that is over. */
 int report_renew(const char *run_dir, struct err *err);
+/* Whether the training is complete, and only its export has failed. */
+bool report_failed_in_export(const char *run_dir);
 /* After an export that has succeeded: a run that failed only in its export is completed. */
 int report_exported(const char *run_dir, struct err *err);
 

@@ -264,6 +264,25 @@ bool rundirs_advise_resume(const char *dir, char *out, size_t size)
     return true;
 }
 
+bool rundirs_lacks_only_export(const char *dir)
+{
+    uint64_t step;
+    /* A hub may lack the Python of the program. */
+    return report_failed_in_export(dir) && !rundirs_has_hub(dir) && !ends_with_nan(dir, &step);
+}
+
+static void print_export(const char *dir, FILE *out)
+{
+    char own[PATH_MAX], program[2 * PATH_MAX], word[2 * PATH_MAX];
+    own_name(own);
+    shell_quote(program, sizeof program, own);
+    shell_quote(word, sizeof word, dir);
+    fprintf(out,
+            "export again with: %s export %s\n"
+            "  the training is complete; to change a key, add export.KEY=VALUE\n",
+            program, word);
+}
+
 void rundirs_print_resume(const char *dir, FILE *out)
 {
     if (rundirs_diverged(dir)) {
@@ -272,6 +291,10 @@ void rundirs_print_resume(const char *dir, FILE *out)
     }
     if (service_is_managed(dir)) {
         managed_print_next(dir, out);
+        return;
+    }
+    if (rundirs_lacks_only_export(dir)) {
+        print_export(dir, out);
         return;
     }
     char command[RESUME_COMMAND_BYTES];

@@ -172,6 +172,8 @@ bool rundirs_diverged(const char *dir);
 /* The command that goes on with DIR, and below it where that begins: one line each. How to start
  * anew when it diverged. */
 void rundirs_print_resume(const char *dir, FILE *out);
+/* Whether `viaduct export` can complete this failed run. */
+bool rundirs_lacks_only_export(const char *dir);
 /* The steps that a site had trained beyond the checkpoint of a stop, if that is of `step`.
  * UINT64_MAX: of any step. */
 void rundirs_print_repeated(const char *dir, const char *site, uint64_t step, FILE *out);

@@ -387,6 +387,9 @@ static void where_a_resume_begins_is_told_as_it_will_be(void **state)
     goes_on_says(r, "cannot start yet");
     save(r, 1, 400, false);
     save(r, 1, 600, false);
+    write_file(r, "report.json", "{\"error\": \"the export failed: no space\"}");
+    goes_on_says(r, "export again with: ");
+    write_file(r, "report.json", "{\"error\": \"a rank has died\"}");
     goes_on_says(r, "after step 600, from ckpt/one/step-00000600");
     snprintf(path, sizeof path, "%s/log", r->run);
     assert_ok(fs_mkdirs(&fs_real, path, &e));
