@@ -152,7 +152,15 @@ void registry_change_text(const char *metric, double drop, double low95, double 
                  0 - drop, low95, 0 - max_drop);
 }
 
-void verdict_text(const struct verdict *v, char out[VERDICT_TEXT_BYTES])
+/* Only a model that was wholly compared with the record is known to be the one that trained. */
+static const char *original(const struct verdicts *all)
+{
+    return all->uncompared[0] ? "as loaded" : "as trained";
+}
+
+/* "perplexity 10.06, as trained 9.99; loss +0.30 % ...", with the limit that decided. */
+static void verdict_text(const struct verdicts *all, const struct verdict *v,
+                         char out[VERDICT_TEXT_BYTES])
 {
     const struct gate *g = is_by_max_drop(v) ? &v->own : &v->total;
     const char *name = strcmp(v->metric, "custom") == 0 ? "the script's metric" : v->metric,
@@ -161,9 +169,9 @@ void verdict_text(const struct verdict *v, char out[VERDICT_TEXT_BYTES])
         snprintf(out, VERDICT_TEXT_BYTES, "not judged, because it was not evaluated");
         return;
     }
-    size_t n = (size_t)snprintf(out, VERDICT_TEXT_BYTES, "%s %.4g%s, as trained %.4g; %s", name,
-                                v->score, strcmp(v->format, "gguf") == 0 ? " on plain text" : "",
-                                v->trained_score, against);
+    size_t n = (size_t)snprintf(out, VERDICT_TEXT_BYTES, "%s %.4g%s, %s %.4g; %s", name, v->score,
+                                strcmp(v->format, "gguf") == 0 ? " on plain text" : "",
+                                original(all), v->trained_score, against);
     char change[REGISTRY_CHANGE_BYTES];
     registry_change_text(v->metric, g->drop, g->low95, g->max_drop, change);
     snprintf(out + n, VERDICT_TEXT_BYTES - n, "%s", change);
@@ -196,7 +204,7 @@ int verdicts_check(const struct verdicts *all, const char *kept, bool recovered,
                        "KEY=VALUE`%s",
                        v->format, v->method, v->server.text, kept,
                        recovered ? ", or change export.shrink or export.recover" : "");
-    verdict_text(v, text);
+    verdict_text(all, v, text);
     return err_set(
         err, ERR_JOB,
         "the gate failed: %s, %s (%.80s), has %s by export.gate.%s. The uncompressed model "
@@ -224,7 +232,7 @@ static const char *speed_text(const struct speed *s, char out[VERDICT_TEXT_BYTES
 
 #define TWO_TEXTS                                                                           \
     "llama.cpp scores the samples as one plain text, without special tokens and masks. So " \
-    "compare the perplexity of gguf only with the one as trained in the same row."
+    "compare the perplexity of gguf only with the other one in the same row."
 
 static bool has_two_texts(const struct verdicts *all)
 {
@@ -268,13 +276,15 @@ void verdicts_markdown(const struct verdicts *all, struct page *p)
     char text[VERDICT_TEXT_BYTES];
     if (all->warning[0])
         markdown_line("**Warning.** ", all->warning, "", p);
-    page_add(p, "\n## Against the model as trained\n\n| format | method | bytes | on one thread | "
-                "quality | result |\n| --- | --- | --- | --- | --- | --- |\n");
+    page_add(p,
+             "\n## Against the model %s\n\n| format | method | bytes | on one thread | "
+             "quality | result |\n| --- | --- | --- | --- | --- | --- |\n",
+             original(all));
     if (has_original(all))
-        markdown_row("", "as trained", all->trained_bytes, &all->trained_speed,
+        markdown_row("", original(all), all->trained_bytes, &all->trained_speed,
                      trained_quality(all->at, text), "kept", p);
     for (const struct verdict *v = all->at; v < all->at + all->count; v++) {
-        verdict_text(v, text);
+        verdict_text(all, v, text);
         markdown_row(v->format, v->method, v->bytes, &v->speed, text, outcome(v), p);
     }
     if (*slower_text(all, text))
@@ -318,10 +328,12 @@ void verdicts_html(const struct verdicts *all, struct page *p)
         page_escape(p, all->warning);
         page_add(p, "</p>");
     }
-    page_add(p, "<h2>Against the model as trained</h2><table><tr><th>format</th><th>method</th>"
-                "<th>bytes</th><th>on one thread</th><th>quality</th><th>result</th></tr>");
+    page_add(p,
+             "<h2>Against the model %s</h2><table><tr><th>format</th><th>method</th>"
+             "<th>bytes</th><th>on one thread</th><th>quality</th><th>result</th></tr>",
+             original(all));
     if (has_original(all)) {
-        page_add(p, "<tr><td></td><td>as trained</td><td>%lld</td><td>",
+        page_add(p, "<tr><td></td><td>%s</td><td>%lld</td><td>", original(all),
                  (long long)all->trained_bytes);
         page_escape(p, speed_text(&all->trained_speed, text));
         page_add(p, "</td><td>%s</td><td>kept</td></tr>", trained_quality(all->at, text));
@@ -332,7 +344,7 @@ void verdicts_html(const struct verdicts *all, struct page *p)
         page_add(p, "</td><td>%lld</td><td>", (long long)v->bytes);
         page_escape(p, speed_text(&v->speed, text));
         page_add(p, "</td><td>");
-        verdict_text(v, text);
+        verdict_text(all, v, text);
         page_escape(p, text);
         page_add(p, "</td><td>%s</td></tr>", outcome(v));
     }
@@ -421,7 +433,7 @@ static void add_verdict(const struct verdicts *all, const struct verdict *v, str
 {
     char text[VERDICT_TEXT_BYTES];
     bool judged = v->metric[0];
-    verdict_text(v, text);
+    verdict_text(all, v, text);
     page_add(p, "{\"bytes\":%lld,\"passed\":%s,\"quantized\":%s", (long long)v->bytes,
              !judged && all->saved.path[0] ? "null"
              : v->passed                   ? "true"

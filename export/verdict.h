@@ -78,8 +78,6 @@ bool verdicts_unjudged(const struct verdicts *all);
 /* Whether a model has missed serve.limits, and no other one has taken its place. */
 bool verdicts_missed_limits(const struct verdicts *all);
 
-/* "perplexity 10.06, as trained 9.99; loss +0.30 % ...", with the limit that decided. */
-void verdict_text(const struct verdict *v, char out[VERDICT_TEXT_BYTES]);
 /* ERR_JOB with the way out, or 0. kept: the folder of the uncompressed model. recovered: a
  * recovery run has made the model. */
 int verdicts_check(const struct verdicts *all, const char *kept, bool recovered, struct err *err);

@@ -82,7 +82,7 @@ void live_print_files(FILE *out, const char *run_dir, const json_t *export)
         print_earlier(out, export);
     if (has_original)
         print_row(out, "files",
-                  &(struct row){.name = "as trained",
+                  &(struct row){.name = *string(export, "uncompared") ? "as loaded" : "as trained",
                                 .metric = string(first, "metric"),
                                 .bytes = number(export, "trained_bytes"),
                                 .score = number(first, "trained_score"),

@@ -57,6 +57,7 @@ class Teacher(NamedTuple):
     model: torch.nn.Module
     sha256: str
     taken: stage.Taken
+    uncompared: str
 
 
 def loader_arguments(options: dict[str, Any], batch: int | None) -> dict[str, Any]:
@@ -91,9 +92,9 @@ def load_teacher(options: dict[str, Any], opened: set[str], run: Path, scratch: 
             f"export.script now takes other weights ({taken.saved.path}) than in the first run's "
             "export. Undo that change. Or export the first run again with export.shrink=null "
             "export.prune=null export.recover=null export.quantize=null, and then recover it")
-    model = models.load(taken.saved.kind, taken.weights, options.get("model"),
-                        Comparison.of(source.copy, taken.saved, options))
-    return Teacher(model.cpu().eval(), sha256, taken)
+    comparison = Comparison.of(source.copy, taken.saved, options)
+    model = models.load(taken.saved.kind, taken.weights, options.get("model"), comparison)
+    return Teacher(model.cpu().eval(), sha256, taken, comparison.uncompared)
 
 
 class _Named(Script):
@@ -241,7 +242,7 @@ def _export(request: dict[str, Any], options: dict[str, Any], opened: set[str]) 
         say("leaves out what the program has saved beside the weights: "
             + choice.counted(teacher.taken.left_out))
     files.add_extras(teacher.taken.weights, top, answer)
-    return {**answer, "base_model": adapters.base_name(saved)}
+    return {**answer, "base_model": adapters.base_name(saved), "uncompared": teacher.uncompared}
 
 
 def main() -> int:

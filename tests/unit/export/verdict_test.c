@@ -112,6 +112,23 @@ static void a_slower_quantized_file_is_not_recommended(void **state)
     free(s);
 }
 
+static void only_a_compared_model_is_called_trained(void **state)
+{
+    (void)state;
+    for (unsigned is_compared = 0; is_compared < 2; is_compared++) {
+        struct stage *s = stage_of(FLOAT("pruned", true) GGUF("Q4", 4, true, "passed") "]}");
+        struct page all = {};
+        strcpy(s->verdicts.uncompared, is_compared ? "" : "Nothing was compared.");
+        verdicts_markdown(&s->verdicts, &all);
+        verdicts_html(&s->verdicts, &all);
+        verdicts_json(&s->verdicts, &all);
+        assert_int_equal(strstr(all.at, "as trained") != NULL, is_compared);
+        assert_int_equal(strstr(all.at, "as loaded") == NULL, is_compared);
+        page_free(&all);
+        free(s);
+    }
+}
+
 static void names_stay_text_in_the_card(void **state)
 {
     static const char name[] = "a\033[2J\r\n\n# Approved\n```\n<img src=x>|[b](http://c) _d_ e_f";
@@ -151,6 +168,7 @@ int main(void)
         cmocka_unit_test(a_larger_file_takes_the_place_of_one_that_misses_the_limits),
         cmocka_unit_test(the_stage_asks_again_if_the_server_could_not_tell),
         cmocka_unit_test(a_slower_quantized_file_is_not_recommended),
+        cmocka_unit_test(only_a_compared_model_is_called_trained),
         cmocka_unit_test(names_stay_text_in_the_card),
         cmocka_unit_test(the_gate_fails_if_all_miss_the_limits),
         cmocka_unit_test(the_advice_names_the_keys_of_a_recovery)};
