@@ -25,7 +25,7 @@ import torchvision
 
 TESTS = Path(__file__).resolve().parents[1] / "tests"
 sys.path += [str(TESTS), str(TESTS / "e2e"), str(TESTS / "serve")]
-from serve_rig import Models, Served, exported, hide_servers
+from serve_rig import Models, Served, exported, hide_servers  # noqa: E402
 
 CLIENTS, CORES = 8, len(os.sched_getaffinity(0))
 IMAGE = numpy.random.default_rng(0).standard_normal((1, 3, 224, 224), "f4")
