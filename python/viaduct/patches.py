@@ -188,6 +188,10 @@ PATCHES: dict[str, Patch] = {
     "torch.serialization:_open_zipfile_writer": Patch(
         "sees a save outside the folder, and records the model of one inside",
         "world/test_folder_runs.py::test_a_wrong_folder"),
+    **dict.fromkeys((f"peft.tuners.tuners_utils:BaseTuner.{name}"
+                     for name in ("merge_adapter", "unmerge_adapter")), Patch(
+        "records frozen weights before merges round them",
+        "long/test_adapter_matrix.py::test_a_merge_passes_if_it_is_undone")),
     "safetensors.torch:save_file": Patch(
         "keeps a rehearsal that runs in a copy from the user's own files",
         "world/test_rehearsal.py::test_the_guard_refuses_each_change_and_no_read"),

@@ -200,6 +200,45 @@ def test_an_adapter_and_its_merged_model_of_one_step_both_pass(tmp_path):
         rank.saves()
 
 
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("way", ["in each step", "resumed", "around saves", "other base", "kept"])
+def test_a_merge_passes_if_it_is_undone(tmp_path, monkeypatch, dtype, way):
+    """Programs merge to generate text. ReLoRA keeps each merge, and its adapter lacks them."""
+    torch.manual_seed(0)
+    kind, tokens, rank = transformers.LlamaForCausalLM, torch.arange(8)[None], Rank()
+    tuner = peft.tuners.tuners_utils.BaseTuner
+    for name in "merge_adapter", "unmerge_adapter":     # so that the patches end with the test
+        monkeypatch.setattr(tuner, name, getattr(tuner, name))
+    rank.recorder.watch_merges()
+    kind(kind.config_class(**SIZES)).save_pretrained(tmp_path / "base")
+    live = peft.get_peft_model(
+        kind.from_pretrained(tmp_path / "base", dtype=dtype),
+        config_of(*lora(init_lora_weights=way != "resumed"), "causal"))
+    layer = live.base_model.model.model.layers[0].self_attn.v_proj
+    layer.base_layer.weight.data[3, 4] += 0.1 * (way == "other base")
+    first = layer.base_layer.weight.clone()
+    for _ in range(6):
+        live.merge_adapter()
+        if way == "around saves":
+            rank.saves()
+        if way == "kept":
+            for each in live.modules():
+                vars(each).get("merged_adapters", []).clear()
+        else:
+            live.unmerge_adapter()
+        rank.train(live, lambda: live(input_ids=tokens, labels=tokens).loss, steps=1).saves()
+    assert not torch.equal(layer.base_layer.weight, first)
+    live.save_pretrained(tmp_path / "saved")
+    adapter, found = tmp_path / "saved/adapter_model.safetensors", comparison([rank], "adapter")
+    if way in ("other base", "kept"):
+        with pytest.raises(ExportError, match=r"lacks \S*base_layer.weight"):
+            models.load("adapter", adapter, None, found)
+    else:
+        found.of_files(adapter)
+        models.load("adapter", adapter, None, found)
+        assert "merging and unmerging" in found.uncompared
+
+
 def test_a_base_in_4_bits_passes_and_is_said_to_be_uncompared(tmp_path, monkeypatch):
     subprocess.run(["bash", "tests/oracle/venv.sh", "shrink"], cwd=harness.ROOT, check=True)
     monkeypatch.syspath_prepend(Path(sys.prefix, "torchao"))

@@ -29,7 +29,7 @@ def world_of(base, *ways, **top):
 
 
 @pytest.mark.parametrize(("way", "top", "uncompared"), [
-    ("fsdp2", {}, ""), ("fsdp1", {}, "flattened"), ("killed", {}, ""),
+    ("fsdp2", {}, ""), ("fsdp1", {}, "flattened"), ("killed", {}, ""), ("merges", {}, "unmerging"),
     ("local-steps", {"sync": {"between": {"mode": "local", "every": 3, "growth": 0}}}, "")])
 def test_the_export_computes_what_has_trained(base, way, top, uncompared):
     world = world_of(base, way, **top)
@@ -54,6 +54,7 @@ def test_one_changed_number_in_another_ranks_shard_is_found(base):
     world = world_of(base, "fsdp2", "changed")
     world.start().wait()
     assert "lm_head.weight, and the export has other values" in " ".join(world.terminal().split())
+    assert "export again with: " in world.terminal() and "resume with" not in world.terminal()
     assert not (world.dir / "export/huggingface").exists()
     assert (world.site("a") / "out/adapter_model.safetensors").exists()
 

@@ -41,6 +41,9 @@ def main(base, outputs, *ways):
     whole = wrapped(model, ways)
     optimizer = torch.optim.Adam([each for each in whole.parameters() if each.requires_grad], 0.03)
     for step in range(first + 1, 9):
+        if "merges" in ways:
+            model.merge_adapter()
+            model.unmerge_adapter()
         optimizer.zero_grad()
         whole(input_ids=TOKENS + dist.get_rank(), labels=TOKENS).loss.backward()
         optimizer.step()

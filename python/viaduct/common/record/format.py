@@ -59,6 +59,7 @@ class Model(NamedTuple):
     tensors: dict[str, Tensor]
     settings: Settings
     is_guess: bool = False      # no optimizer has its parameters, but one may have copies
+    is_rounded: bool = False    # by merges that were undone; the values are those from before
 
 
 class Look(NamedTuple):
@@ -124,9 +125,9 @@ def _settings(row: Any) -> Settings:
 
 
 def _model(row: Any) -> Model:
-    tensors, settings, is_guess = _row(row, dict, list, bool)
+    tensors, settings, *flags = _row(row, dict, list, bool, bool)
     return Model({name: _tensor(each) for name, each in tensors.items()}, _settings(settings),
-                 is_guess)
+                 *flags)
 
 
 def _look(row: Any) -> Look:

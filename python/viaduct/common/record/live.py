@@ -14,6 +14,7 @@ from ..tensors import hashes
 from ..tensors.local_shards import is_distributed, local, unwrap
 from . import survey
 from .format import BUFFER, DERIVED, FROZEN, MOVING, PACKED, TRAINED, Model, Tensor
+from .merges import Merges
 from .survey import Held
 from .values import PLAIN, Values, readable
 
@@ -105,7 +106,7 @@ class Watched:
         self._values = Values()
         self._optimizers: dict[str, int] = {}      # by name, since FSDP exchanges its parameters
 
-    def describe(self, optimizers: Mapping[int, int]) -> Model | None:
+    def describe(self, optimizers: Mapping[int, int], merges: Merges) -> Model | None:
         """optimizers: for the id of each parameter, the number of its optimizer."""
         if (root := self.root()) is None or self.is_replica:
             return self.model
@@ -121,17 +122,22 @@ class Watched:
             rows.append((name, first, held, role))
             if self._values.changes(first) < CHANGES_MAX.get(role, 0) and not held.flat:
                 wanted[first] = held.tensor
-        values = self._values.of(wanted)
+        undone = merges.undone_in(modules)
+        rounded = {first: undone[name] for name, first, _, role in rows
+                   if name in undone and role == FROZEN}
+        values = self._values.of({name: wanted[name] for name in wanted if name not in rounded})
         tensors = {}
         for name, first, held, role in rows:
             value = values.get(first)
-            if role in CHANGES_MAX and self._values.changes(first) >= CHANGES_MAX[role]:
+            if first in rounded:
+                value = rounded[first][1] if rounded[first][0] == held.tensor.dtype else None
+            elif role in CHANGES_MAX and self._values.changes(first) >= CHANGES_MAX[role]:
                 role, value = role if role == DERIVED else MOVING, None
             tensors[name] = Tensor(held.shape, _DTYPES[held.tensor.dtype], role,
                                    self._optimizers.get(name, 0), first * (first != name), value)
         if not self.has_peers:
             self.mark = _mark([held for _, _, held, role in rows if role == TRAINED])
-        self.model = Model(tensors, survey.settings_of(modules), self.is_guess)
+        self.model = Model(tensors, survey.settings_of(modules), self.is_guess, bool(rounded))
         return self.model
 
     def _note_trained(self, names: list[str], helds: list[Held],
@@ -148,6 +154,7 @@ class Models:
     def __init__(self) -> None:
         self._watched: list[Watched] = []       # the newest first
         self._optimizers: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+        self.merges = Merges()
         self._count = itertools.count()
         self._known: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
 
@@ -178,7 +185,7 @@ class Models:
 
     def describe(self) -> list[Model]:
         numbers = self._numbers()
-        return [model for each in self._watched if (model := each.describe(numbers))]
+        return [model for each in self._watched if (model := each.describe(numbers, self.merges))]
 
     def mark(self) -> float | None:
         """Of the last description."""

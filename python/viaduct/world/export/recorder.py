@@ -21,6 +21,7 @@ from .. import channel
 
 # With the position of the file among their arguments.
 WRITERS = {"torch.serialization:_open_zipfile_writer": 0, "safetensors.torch:serialize_file": 1}
+_TUNER = "peft.tuners.tuners_utils:BaseTuner"
 _NO_WEIGHTS = re.compile(r"optim|scheduler|scaler|rng_state|random_state|training_args")
 SEARCHES_MAX = 64       # a program may make an optimizer in each step
 
@@ -97,6 +98,19 @@ class Recorder:
         if looks and (looks is not self._looks or marks != self._marks):
             self._store(record.encode(record.Record(self._rank, looks, marks)))
         self._looks, self._marks = looks, marks
+
+    def watch_merges(self) -> None:
+        """The first merge may come before the first step."""
+        def noting(note: Callable[[Any], None]) -> Callable[..., Any]:
+            def call(original: Callable[..., Any], tuner: Any, *more: Any, **keywords: Any) -> Any:
+                with contextlib.suppress(Exception):    # the export then sees changed weights
+                    note(tuner)
+                return original(tuner, *more, **keywords)
+            return call
+
+        merges = self._models.merges
+        patches.wrap(f"{_TUNER}.merge_adapter", noting(merges.before_merge), optional=True)
+        patches.wrap(f"{_TUNER}.unmerge_adapter", noting(merges.before_unmerge), optional=True)
 
     def watch_writers(self, is_inside: Callable[[object], object]) -> None:
         """is_inside(path): whether that lies in checkpoint.folder."""

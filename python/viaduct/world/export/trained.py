@@ -149,6 +149,8 @@ class Comparison:
                 return "frozen weights that the training has held quantized, flattened or offloaded"
             if self._is_as_given:
                 return "the values of the weights, which export.script has loaded itself"
+            if saved is not None and any(each.is_rounded for each in models):
+                return "what merging and unmerging the adapter has done to its base"
             return _left_out(part)
 
         self._compare(shapes, check)

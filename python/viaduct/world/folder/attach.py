@@ -261,6 +261,7 @@ def _recorder(place: Place, journal: Journal) -> Recorder:
     recorder = Recorder(place.rank, place.size == 1,
                         functools.partial(journal.set_record, place.rank))
     recorder.watch_writers(functools.partial(writes.inside, journal.root))
+    recorder.watch_merges()
     return recorder
 
 
