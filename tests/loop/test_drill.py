@@ -239,7 +239,8 @@ for _ in run.steps(100000):
 def test_a_site_that_had_left_does_not_train(workspace, forked, between):
     (workspace / "train.py").write_text(SOURCES)
     job = Hub(workspace, names=["cloud"], hub={"ranks": 1}, export=None,
-              worker={"program": str(workspace / "train.py")}, sync={"between": between},
+              worker={"program": str(workspace / "train.py")},
+              sync={"between": {**between, "wait": "10m"}},
               checkpoint={"every": "20 steps", "keep": 1000, "replicas": 1},
               data={"sources": [{"name": "own", "share": 0.3, "residency": ["hub", "cloud"]},
                                 {"name": "web", "share": 0.7}]})
