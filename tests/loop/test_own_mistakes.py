@@ -241,7 +241,8 @@ def spec_with(folder, layer="", seed="run.rank", last="optimizer.zero_grad()", *
 
 
 @pytest.mark.parametrize(("mistake", "words"), [
-    ({"seed": "int(os.environ['RANK'])"}, "seeds by run.rank and run.world_size. Or run the "
+    ({"seed": "int(os.environ['RANK'])"}, "follows from RANK or get_rank(), which begin at 0"),
+    ({"seed": "0"}, "seeds by run.rank and run.world_size. Or run the "
      "unchanged script with `parallel: torchrun`. (train.py:10)"),
     ({"layer": "torch.nn.SyncBatchNorm(2)"}, "'1' is a SyncBatchNorm"),
     ({"last": "if run.rank and step == 2: break"}, "site b calls run.leave() in step 4"),
