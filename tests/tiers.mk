@@ -22,7 +22,7 @@ LATER += $(patsubst %,tests/e2e/test_%.py,copies from gpu_safety long_history lo
     screen_words trainer_ends) tests/fake/mutants.py tests/e2e/mpi_world.sh
 LATER += tests/oracle/pytorch_binding.sh tests/e2e/watch.sh
 # CI has Slurm, mpirun, `viaduct join` and the commands in their usual forms. These are rarer forms.
-LATER += $(patsubst %,tests/e2e/%.sh,cluster_and_cloud nodes schema signals silence) \
+LATER += $(patsubst %,tests/e2e/%.sh,cluster_and_cloud door nodes schema signals silence) \
     $(patsubst %,tests/e2e/test_%.py,doctor early_join init_hub mpi_hosts operator ordinary_hosts \
     slurm_answers) $(patsubst %,tests/cloud/test_%.py,hub_service joined_nodes kubernetes_site)
 # Single features of own loops. CI has most of their decisions as units, and draws mixtures of them.

@@ -118,7 +118,8 @@ static void only_a_compared_model_is_called_trained(void **state)
     for (unsigned is_compared = 0; is_compared < 2; is_compared++) {
         struct stage *s = stage_of(FLOAT("pruned", true) GGUF("Q4", 4, true, "passed") "]}");
         struct page all = {};
-        strcpy(s->verdicts.uncompared, is_compared ? "" : "Nothing was compared.");
+        (void)snprintf(s->verdicts.uncompared, sizeof s->verdicts.uncompared, "%s",
+                       is_compared ? "" : "Nothing was compared.");
         verdicts_markdown(&s->verdicts, &all);
         verdicts_html(&s->verdicts, &all);
         verdicts_json(&s->verdicts, &all);
