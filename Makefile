@@ -234,7 +234,7 @@ docs:
 	@echo "to read it: python3 -m http.server --bind 127.0.0.1 --directory build/site"
 .PHONY: man reference docs
 
-#: demo           the main job, into build/demo/<UTC time>: a torchrun program over two sites, a kill, pruning, int8, a server; installs what is missing
+#: demo           the main job, into build/demo/<UTC time>: a torchrun program over two sites, a kill, pruning, a server; installs what is missing
 demo:
 	@bash tests/deps.sh build
 	@bash tests/oracle/venv.sh export

@@ -24,8 +24,10 @@ import torch
 import torchvision
 
 TESTS = Path(__file__).resolve().parents[1] / "tests"
-sys.path += [str(TESTS), str(TESTS / "e2e"), str(TESTS / "serve")]
+sys.path += [str(TESTS), str(TESTS / "e2e"), str(TESTS / "serve"), str(TESTS.parent / "python")]
 from serve_rig import Models, Served, exported, hide_servers  # noqa: E402
+
+from viaduct.compress.onnx_file import Session, signature  # noqa: E402
 
 CLIENTS, CORES = 8, len(os.sched_getaffinity(0))
 IMAGE = numpy.random.default_rng(0).standard_normal((1, 3, 224, 224), "f4")
@@ -82,11 +84,11 @@ def main() -> None:
         torch.onnx.export(torchvision.models.resnet18().eval(), (torch.zeros(2, 3, 224, 224),),
                           work / "model.onnx", dynamic_shapes=[{0: "batch"}], external_data=False,
                           verbose=False)
-        models = Models(work / "models")
+        models, tensors = Models(work / "models"), Session(str(work / "model.onnx")).describe()
         files = {"model.onnx": (work / "model.onnx").read_bytes()}
         models("promote", "small", models.register(exported(
             work / "run", "onnx", files, has_evaluation=False,
-            input={"shape": [-1, *IMAGE.shape[1:]]}, output={"shape": [-1, 1000]})))
+            signature=signature(tensors["inputs"], tensors["outputs"]))))
         with Served(models, work / "work", f"serve.cpus={CORES}",
                     f"serve.instances={CORES}") as served:
             ways = {"direct": directly(work / "model.onnx"),

@@ -78,8 +78,8 @@ assert [(each["who"], each["cause"]) for each in report["restarts"]] == [
 assert any(each["kind"] == "restarted" and each["step"] > 0 for each in report["notices"])
 PYTHON
 
-stage "3. Prune and quantize"
-say "The same command now removes channels, retrains the rest at both sites, and checks its files."
+stage "3. Prune"
+say "The same command now removes channels, retrains the rest at both sites, and checks the result."
 say "Site cloud joins that recovery run by itself."
 wait "$onprem" || fail "viaduct run has failed"
 wait "$cloud" || fail "viaduct join has failed; see $folder/cloud/join.log"

@@ -2,6 +2,7 @@
 import json
 import re
 import shutil
+import venv
 
 import browser
 import harness
@@ -82,12 +83,12 @@ def test_a_model_that_a_release_pruned_is_registered_only_if_it_lost_little(work
 
 def test_without_its_server_the_limits_are_left_to_promote(workspace, tmp_path):
     _, run = train(workspace, registry=None)
-    (tmp_path / "python3").symlink_to(shutil.which("python3"))
-    done = harness.viaduct("export", run, "serve.limits.p50_ms=100", "serve.gpus=1",
-                           env=harness.environment(PATH=f"{tmp_path}:/usr/bin:/bin"))
+    venv.create(tmp_path / "bare")      # neither Triton nor the packages of the extra `serve`
+    done = harness.viaduct("export", run, "serve.limits.p50_ms=100",
+                           env=harness.environment(PATH=f"{tmp_path}/bare/bin:/usr/bin:/bin"))
     assert done.returncode == 0 and "left to `viaduct models promote`" in done.stderr, done.stderr
     server = harness.report(run)["export"]["served"]["server"]
-    assert server["passed"] is None and "tritonserver" in server["text"]
+    assert server["passed"] is None and "pip install aiohttp" in server["text"]
     models = Models(workspace / "models")
     models.register(run)
     assert models.log(1) == [("gate", server["text"])]

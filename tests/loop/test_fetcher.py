@@ -43,10 +43,11 @@ def test_two_transfers_outlive_their_donor_and_their_server(workspace: Path) -> 
         for path in job.seals(site):
             path.unlink()
         os.kill(pid, signal.SIGKILL)
-    donor = job.at(4, "c")
+    job.at(4, "c")
     job.release(4)
     job.wait_for(lambda: transfers("a") and transfers("b"))
-    kill_and_await_transfers(donor)
+    # The donor has started again, to repeat the step.
+    kill_and_await_transfers(*harness.script_ranks(workspace / "c", "fetch_job.py"))
     kill_and_await_transfers(*(pid for pid, _ in harness.processes(job.dir, "ps")))
     begun = transfers("b")
     (job.gates / "stall-a").unlink()

@@ -129,7 +129,7 @@ def test_each_cluster_gets_what_the_spec_says(top, kubectl, model):
             volume = template["spec"]["volumes"][-1]
             assert volume["configMap"]["name"] == config["metadata"]["name"]
             assert ("KIND_GPU" in config["data"]["config.pbtxt"]) == bool(gpus)
-            assert config["data"]["labels.txt"] == (top / "names.txt").read_text()
+            assert config["data"]["labels.txt"] == "".join(f'{i} "größe"\n' for i in range(10))
 
 
 def test_clients_are_refused_where_they_would_restrict_nothing(program, workspace):

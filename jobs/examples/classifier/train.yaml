@@ -12,7 +12,7 @@ sites:
   - {name: cloud, ranks: 1, via: join}
 export:
   script: for_export.py
-  shrink: {channels: 0.6}                         # removes 60 % of each layer's channels
-  recover: {steps: 400, lr: 0.005}                # retrains the rest
-  quantize: {scheme: weight-only}                 # int8 for the weights of the dense layers
-  gate: {max_drop: 0.01, max_total_drop: 0.02}    # the accuracy that int8, and all steps, may cost
+  to: [onnx]
+  shrink: {channels: 0.7}             # removes 70 % of each layer's channels
+  recover: {steps: 800, lr: 0.005}    # retrains the rest
+  gate: {max_total_drop: 0.02}        # the accuracy that this may cost
