@@ -39,7 +39,9 @@ FOREIGN = {
     "torch/distributed/algorithms/_checkpoint/checkpoint_wrapper.py": "_checkpoint_wrapped_module",
     "torch/distributed/distributed_c10d.py": "_get_default_store",
     "torch/distributed/fsdp/_common_utils.py": "_fsdp_wrapped_module _fsdp_flattened",
-    "torch/distributed/fsdp/_flat_param.py": "_is_flat_param",
+    "torch/distributed/fsdp/_flat_param.py": """_is_flat_param _params _param_infos
+        _shared_param_infos""",
+    "torch/distributed/fsdp/fully_sharded_data_parallel.py": "_flat_param",
     "torch/distributed/tensor/parallel/ddp.py": "_st_info",
     "torch/distributed/tensor/placement_types.py": "_StridedShard",
     # To know which sums of an unchanged program carry gradients.
@@ -47,6 +49,9 @@ FOREIGN = {
     "torch/distributed/algorithms/join.py": "_join_config",
     "torch/distributed/fsdp/_fully_shard/_fsdp_state.py": """_root_pre_forward _lazy_init _is_root
         _state_ctx _fsdp_param_group _fsdp_param_groups _param_fqn""",
+    # To tell an adapter's settings and state from those of the model that it wraps.
+    "peft/peft_model.py": "_peft_config",
+    "peft/tuners/tuners_utils.py": "_active_adapter",
     # To know whether a stream can be divided by shards.
     "datasets/iterable_dataset.py": "_distributed _ex_iterable " + " ".join(sorted(BY_SHARD)),
     "webdataset/filters.py": "_shuffle",
