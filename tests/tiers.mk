@@ -17,14 +17,15 @@ LATER += $(patsubst %,tests/oracle/%.sh,examples gpu_% init_torch int8 manual_py
     pytorch pytorch_gpu pytorch_local pytorch_staging pytorch_trainer scripts tensorboard)
 LATER += $(patsubst %,tests/e2e/%.sh,bits codec elsewhere errors export faults filesystems gpu_% \
     hosts large library local memory mpi_coll nccl odd_host pruning rdma registry resume scripts \
-    snapshots split steps traffic tuned unequal void wan) tests/loop/test_encrypted_lanes.py
+    snapshots split steps traffic tuned unequal void wan)
 LATER += $(patsubst %,tests/e2e/test_%.py,copies from gpu_safety long_history losses merge pulse \
     screen_words trainer_ends) tests/fake/mutants.py tests/e2e/mpi_world.sh
 LATER += tests/oracle/pytorch_binding.sh tests/e2e/watch.sh
 # CI has Slurm, mpirun, `viaduct join` and the commands in their usual forms. These are rarer forms.
 LATER += $(patsubst %,tests/e2e/%.sh,cluster_and_cloud door nodes schema signals silence) \
-    $(patsubst %,tests/e2e/test_%.py,doctor early_join init_hub mpi_hosts operator ordinary_hosts \
-    slurm_answers) $(patsubst %,tests/cloud/test_%.py,hub_service joined_nodes kubernetes_site)
+    $(patsubst %,tests/e2e/test_%.py,copied_runs doctor early_join init_hub mpi_hosts operator \
+    ordinary_hosts slurm_answers) tests/cluster/test_run_directory.py \
+    $(patsubst %,tests/cloud/test_%.py,hub_service joined_nodes kubernetes_site)
 # Single features of own loops. CI has most of their decisions as units, and draws mixtures of them.
 LATER += $(patsubst %,tests/loop/test_%.py,adopted_end balance between_seals changed_runs dealing \
     drill endings export_trial faulty_sites fetcher following following_% forgotten frozen_copies \

@@ -4,7 +4,7 @@ import os
 import subprocess
 from pathlib import Path
 
-from harness import (FULL, ROOT, TINY_CNN, complete, finish, one_site, reference, test, tiny_spec,
+from harness import (FULL, PROGRAM, ROOT, TINY_CNN, complete, finish, one_site, test, tiny_spec,
                      two_sites, workspace)
 
 DOORS = [dict(site, door="127.0.0.1:0") for site in two_sites(1, 1)]
@@ -20,7 +20,6 @@ with workspace() as w:
     job = tiny_spec(w, model=dict(TINY_CNN, hidden=[512]), train=TRAIN,
                     images=4000 if FULL else 1000, evaluate=1000 if FULL else 300,
                     export={"to": ["onnx", "safetensors"], "prune": {"sparsity": 0.8, "epochs": 0.5}, "gate": {"max_total_drop": 1}})
-    wanted = reference(job)
     for i, (mode, variable, sites, failpoint) in enumerate(BUILDS):
         program = ROOT / "build" / mode / "viaduct"
         directory = Path(w) / f"run-{i}"
@@ -29,6 +28,13 @@ with workspace() as w:
             test(name, False, f"{program} is missing: make test-builds builds it")
             continue
         env = dict(os.environ, **{variable: f"log_path={w}/{mode}-{i}:exitcode=66"})
+        # A sanitizer changes which products the compiler fuses in the AVX kernels. So one site has
+        # the plain kernels and the release build's weights, and two sites those of their own build.
+        if len(sites) == 1:
+            env["VIADUCT_KERNELS"] = "plain"
+        wanted = json.loads(subprocess.check_output(
+            [PROGRAM if len(sites) == 1 else program, "bench", "train", job, "--full", "--threads",
+             "2", "--json"], timeout=240, env=env, cwd=ROOT))["weights_sha256"]
         if failpoint:
             env["VIADUCT_FAILPOINT"] = failpoint
         result = subprocess.run([program, "run", job, "--dir", directory, "sites=" + json.dumps(sites)], capture_output=True, text=True, timeout=240, env=env, cwd=ROOT)
