@@ -106,6 +106,8 @@ def test_the_client_of_triton_gets_scores_and_names(served):
     ({"shape": [1, 784]}, "the model takes [-1, 1, 28, 28]"),
     ({"shape": [65, 1, 28, 28]}, "at most 64"),
     ({"data": [0.5]}, "has 1 values"),
+    ({"data": [[0.5] * 56] * 14}, "do not have its shape"),
+    ({"data": [[0.5] * 27, [0.5] * 29] * 14}, "do not have its shape"),
     ({"data": [None] * 784}, "must be numbers"),
     ({"datatype": "BYTES"}, "must have the datatype FP32"),
     ({"parameters": {"shared_memory_region": "x"}}, "does not support")])
@@ -113,6 +115,12 @@ def test_a_wrong_request_is_told_its_cause(served, change, words):
     status, _, data = served.request(INFER, {"inputs": [{**INPUT, **change}]})
     assert status == 400 and words in json.loads(data)["error"]
     assert served.request(INFER, BODY)[:2] == (200, 1)
+
+
+@pytest.mark.parametrize("nested", [IMAGE, IMAGE[0], IMAGE.reshape(1, -1)])
+def test_nested_lists_give_the_answer_of_a_flat_list(served, nested):
+    answer = served.request(INFER, {"inputs": [{**INPUT, "data": nested.tolist()}]})
+    assert answer[0] == 200 and answer[2] == served.request(INFER, BODY)[2]
 
 
 def test_another_model_or_version_is_not_found(served):

@@ -71,10 +71,13 @@ class Request:
     id: str | None
 
 
-def _from_json(values: list[Any], dtype: numpy.dtype, name: str) -> numpy.ndarray:
+def _from_json(values: list[Any], dtype: numpy.dtype, shape: list[int], name: str) -> numpy.ndarray:
     """The module array takes only numbers. numpy would turn null into NaN, and cut 1.5 to 1."""
+    row_counts = {math.prod(shape[:depth]) for depth in range(len(shape) + 1)}
     try:
         while values and type(values[0]) is list:
+            if len(values) not in row_counts or len(set(map(len, values))) > 1:
+                raise RequestError(f"the nested lists of input '{name}' do not have its shape")
             values = list(itertools.chain.from_iterable(values))
         code = {"f": "d", "b": "B"}.get(dtype.kind, dtype.char)
         wide = numpy.frombuffer(array.array(code, values), code)
@@ -114,7 +117,7 @@ def _input(entry: dict[str, Any], slot: Slot, signature: Signature,
     size_bytes = optional(parameters, "binary_data_size", int)
     if size_bytes is None:
         values = _from_json(checked(entry.get("data"), list, f"the data of input '{name}'"), dtype,
-                            name)
+                            shape, name)
         if values.size != count:
             raise RequestError(f"input '{name}' has {values.size} values, but its shape has "
                                f"{count}")
