@@ -538,6 +538,8 @@ int worker_unpack(const void *image, size_t size, const char *folder, char *prog
 bool configuration_has_suffix(const char *name);
 /* The names in either image, each with its NUL, and then an empty one; malloc. */
 char *worker_pack_names(const void *image, size_t size);
+/* Likewise the entries of worker.inputs that no image holds, relative to the working folder. */
+char *worker_large_inputs(const struct job_spec *spec);
 
 /* Makes the spec of a hub that takes the run over, from that of a joined site. Load it again to
  * check it. door_address may be NULL. */

@@ -80,7 +80,8 @@ const struct key keys[] = {
     ENDING_KEYS,
     {"worker.inputs", KEY_LIST, 0, 200,
      .doc = "further files and folders that a joined site receives with the script, relative to "
-            "`worker.folder`"},
+            "`worker.folder`. With `parallel: torchrun`, an entry may be of any size; a site with "
+            "`via: join` must have the large ones, which `viaduct plan` lists"},
     {"worker.inputs[]", KEY_TEXT, .doc = "a file or a folder, such as `data/labels.csv`"},
     {"worker.local", KEY_LIST, 0, 200,
      .doc = "files and folders that differ between the sites on purpose, so Viaduct does not "

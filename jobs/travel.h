@@ -48,6 +48,7 @@ struct choice {
     char saves[PATH_MAX], registry[PATH_MAX]; /* likewise */
     const char *script;                       /* its name; NULL: each site installs the command */
     struct items files;                       /* with those that stay */
+    struct items large;                       /* the entries of worker.inputs that stay */
     struct items tracked;                     /* the code and configuration that git tracks */
     struct items projects;                    /* the folders whose tracked files travel */
     struct items surveyed;                    /* folders; is_found: one has data and no code */

@@ -194,6 +194,7 @@ struct choice *choice_open(const struct job_spec *spec)
 void choice_close(struct choice *c)
 {
     items_free(&c->files);
+    items_free(&c->large);
     items_free(&c->tracked);
     items_free(&c->projects);
     items_free(&c->surveyed);

@@ -18,6 +18,7 @@ enum version_part {
     VERSION_PARTS
 };
 #define VERSION_BACK_FILE "state/asked-back"
+#define VERSION_HELD_FILE "state/version-held" /* the image of the version that a joined site has */
 #define VERSION_IMAGE_BYTES (21U << 20)
 
 struct version { /* zeroed: none */

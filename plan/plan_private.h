@@ -119,7 +119,7 @@ struct plan_variant {
     double exchange_seconds;                 /* of the slowest process */
 };
 
-#define PLAN_SENT_KINDS 3
+#define PLAN_SENT_KINDS 4
 struct run_plan {
     char name[64];
     struct machine machine;

@@ -9,10 +9,11 @@
 #define SHOWN_FILES 20
 #define QUOTED_BYTES 1500
 
-enum { CODE, OTHERS, STAYING };
-static const char *const kinds[PLAN_SENT_KINDS] = {"code", "configuration", "staying"};
+enum { CODE, OTHERS, STAYING, LARGE };
+static const char *const kinds[PLAN_SENT_KINDS] = {"code", "configuration", "staying", "large"};
 static const char *const headings[PLAN_SENT_KINDS] = {
-    "  code: ", "  configuration: ", "these stay here, unless worker.inputs names them: "};
+    "  code: ", "  configuration: ", "these stay here, unless worker.inputs names them: ",
+    "large inputs, which a site with `via: join` must have: "};
 
 static const char *next_name(const char *name)
 {
@@ -63,6 +64,7 @@ void plan_sent_files(struct run_plan *p, const struct job_spec *spec)
     p->sent[CODE] = list_of(first, second, true);
     p->sent[OTHERS] = list_of(first, second, false);
     p->sent[STAYING] = files.staying, files.staying = NULL;
+    p->sent[LARGE] = worker_large_inputs(spec);
     free(first);
     free(second);
     worker_files_free(&files);
@@ -77,8 +79,8 @@ void plan_sent_files_print(const struct run_plan *p, FILE *out)
     fprintf(out, "a joining site gets:\n");
     for (unsigned i = 0; i < PLAN_SENT_KINDS; i++) {
         unsigned count = 0;
-        if (i == STAYING && !*p->sent[i])
-            break;
+        if (i >= STAYING && !*p->sent[i])
+            continue;
         fputs(headings[i], out);
         for (const char *name = p->sent[i]; *name; name = next_name(name))
             if (count++ < SHOWN_FILES)

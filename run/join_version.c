@@ -14,7 +14,6 @@
 #include "run/script_ends.h"
 #include "run/version_start.h"
 
-#define HELD_FILE "state/version-held"     /* the image of the version that the site has */
 #define TAKING_FILE "state/version-taking" /* the next one, until its code is in place */
 #define OVERRIDES_FILE "state/overrides"   /* each with its NUL */
 #define EDITS_FILE "state/edits"           /* the same of spec.yaml, at the last change-over */
@@ -129,7 +128,7 @@ static int set_aside_held(const struct joining *j, const struct version *v, stru
 {
     char here[PATH_MAX];
     struct version held = {0};
-    if (read_image(j, HELD_FILE, &held, &(struct err)ERR_INIT) < 0)
+    if (read_image(j, VERSION_HELD_FILE, &held, &(struct err)ERR_INIT) < 0)
         return 0;
     const int rc = version_set_aside(&held, v, j->dir, getcwd(here, sizeof here) ? here : "/", err);
     version_free(&held);
@@ -148,7 +147,7 @@ int joining_note_version(const struct joining *j, struct err *err)
     if (rc == 0)
         rc = keep_overrides(j, true, err);
     if (rc == 0)
-        rc = write_image(j, HELD_FILE, &v, err);
+        rc = write_image(j, VERSION_HELD_FILE, &v, err);
     if (rc == 0)
         rc = version_id_write(j->dir, version_id(&v), err);
     version_free(&v);
@@ -174,7 +173,7 @@ struct site {
 static int site_read(const struct joining *j, struct site *s, struct err *err)
 {
     char path[PATH_BYTES];
-    TRY(read_image(j, HELD_FILE, &s->held, err));
+    TRY(read_image(j, VERSION_HELD_FILE, &s->held, err));
     TRY(read_overrides(j, &s->overrides, err));
     return job_load(&s->own, path_of(j, "spec.yaml", path), NULL, 0, false, err);
 }
@@ -361,7 +360,7 @@ static int place_taken(const struct joining *j, struct site *s, struct err *err)
     int rc = version_set_aside(&s->held, &v, j->dir, s->own.spec.worker.folder, err);
     if (rc == 0)
         rc = version_place_code(&s->held, &v, j->dir, err);
-    if (rc == 0 && rename(taking, path_of(j, HELD_FILE, held)) < 0)
+    if (rc == 0 && rename(taking, path_of(j, VERSION_HELD_FILE, held)) < 0)
         rc = err_errno(err, errno, "cannot replace %s", held);
     version_free(&s->held);
     s->held = v;

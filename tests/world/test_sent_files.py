@@ -359,10 +359,34 @@ def test_validate_refuses_a_wrong_input(project, path, text):
     (project / "linked/out").symlink_to("../../outside")
     os.mkfifo(project / "pipe")
     (project / "job.yaml").write_text(json.dumps(
-        {**SPEC, "worker": worker(inputs=["train.py", path]), "checkpoint": {"folder": "out"}}))
+        {**SPEC, "worker": worker(inputs=["train.py", path]),
+         **({"parallel": "script"} if path in ("large", "linked") else
+            {"checkpoint": {"folder": "out"}})}))
     done = subprocess.run([harness.PROGRAM, "validate", "job.yaml"], cwd=project, text=True,
                           capture_output=True, check=False)
     assert done.returncode == 2 and "worker.inputs[1]" in done.stderr and text in done.stderr
+
+
+def test_large_inputs_stay_and_small_ones_travel_from_any_place_in_the_list(project):
+    write(project, {"most.bin": " " * (3 << 20), "less.bin": " " * (2 << 20), "../far/a.txt": "",
+                    "model/config.txt": "", "many/labels.csv": "", "near/a.txt": "",
+                    **{f"many/{i}": "" for i in range(1000)}})
+    (project / "data").symlink_to("../far")
+    (project / "inside").symlink_to("near")
+    (project / "model/weights").symlink_to("../../far/a.txt")
+    inputs = worker(inputs=["most.bin", "./many/", "data", "model", "less.bin", "many/labels.csv",
+                            "inside", "data/"])
+    assert sent(project, worker=inputs) == ["inside/a.txt", "less.bin", "many/labels.csv"]
+    assert "must have: data, many, model, most.bin\n" in plan(project, worker=inputs)
+    assert json.loads(plan(project, "--json", worker=worker(inputs=["./"])))["sent_files"][
+        "large"] == ["."]
+    assert "large inputs" not in plan(project, worker=worker(inputs=["most.bin"]))
+
+
+def test_an_input_is_large_if_its_two_copies_exceed_the_image(project):
+    write(project, {"src/train.py": "", "src/words.bin": " " * (3 << 20)})
+    inputs = worker(program="src/train.py", inputs=["src/words.bin"])
+    assert "must have: src/words.bin\n" in plan(project, worker=inputs)
 
 
 def test_a_site_with_an_older_checkout_runs_the_modules_of_the_run(workspace):
