@@ -96,6 +96,7 @@ int verb_join(int argc, char **argv)
                              .site = args_value(&a, "--site"),
                              .token = args_value(&a, "--token"),
                              .logs = args_value(&a, "--logs"),
+                             .leave_when = args_value(&a, "--leave-when"),
                              .patience_ms = hours * 3600000,
                              .node = node,
                              .has_node = args_value(&a, "--node") != NULL,

@@ -325,13 +325,18 @@ static const struct verb verbs_of_runs[] = {
                   "the folder remembers it. Default at a first join: send, but keep in an "
                   "encrypted run",
                   .choices = "send|keep"},
+                 {"--leave-when", "COMMAND",
+                  "a shell command that runs every 5 s; its success acts like SIGTERM. Default: "
+                  "the variable VIADUCT_LEAVE_WHEN",
+                  TAKES_TEXT},
                  {"--managed", NULL,
                   "for a scheduler that restarts failed commands: exits with 143 after SIGTERM, "
                   "and waits for the return of another node that has left. It uses a new token "
                   "even if --dir has joined before"}},
      .exits = "0 the run ended, or this machine left it|3 the run failed, or refused this site|5 "
               "the token or the certificate was refused|75 the coordinator was unreachable, or "
-              "another node did not come|143 this machine left after SIGTERM, with --managed",
+              "another node did not come|143 this machine left after SIGTERM or a warning, with "
+              "--managed",
      .examples = {"viaduct join --token edge.token",
                   "viaduct join 10.0.0.1:7000 --site edge --token edge.token "
                   "data.train.images=/data/images.gz"},

@@ -22,6 +22,7 @@
 #include "run/echo.h"
 #include "run/full_disk.h"
 #include "run/join_version.h"
+#include "run/join_warning.h"
 #include "run/joined.h"
 #include "run/joining.h"
 #include "run/managed.h"
@@ -77,8 +78,10 @@ static int start_agent(struct joining *j, struct err *err)
 
 /* a signal handler has no other way to say it */
 static volatile sig_atomic_t signals, newest_signal;
-static void on_signal(int signo)
+static void on_signal(int signo, siginfo_t *info, void *)
 {
+    if (warning_repeats_wish(signo, info->si_pid, signals > 0))
+        return;
     newest_signal = signo;
     signals++;
 }
@@ -309,7 +312,7 @@ static int follow_nodes(struct joining *j, struct err *err)
 
 static int supervise(struct joining *j, struct echo *echo, struct err *err)
 {
-    struct sigaction act = {.sa_handler = on_signal};
+    struct sigaction act = {.sa_sigaction = on_signal, .sa_flags = SA_SIGINFO};
     struct process_end end;
     struct join_line line = {.echo = echo};
     struct full_disk disk = {0};

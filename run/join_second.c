@@ -9,6 +9,7 @@
 #include "base/routes.h"
 #include "report/report.h"
 #include "run/join_leader.h"
+#include "run/join_warning.h"
 #include "run/joining.h"
 #include "run/successor.h"
 #include "slurm/slurm.h"
@@ -213,9 +214,15 @@ int join_site(const struct join_request *given)
 {
     char dir[PATH_MAX];
     struct join_request q = *given;
+    struct err err = ERR_INIT;
+    bool is_warned = false;
     int code = 0;
     join_default_dir(q.site, q.dir, dir, sizeof dir);
     join_end_at_sigterm(&q);
+    if (warning_watch(&q, dir, &is_warned, &err) < 0)
+        return err_print(q.verb, &err);
+    if (is_warned)
+        return q.managed ? 128 + SIGTERM : 0;
     q.successor = successor_open(q.token, q.address, dir);
     successor_adopt(q.successor, &q);
     /* An old hub may answer at one address, and the hub that has taken over at another. */

@@ -91,6 +91,7 @@ struct join_request {
     const char *verb;
     const char *address, *site, *token, *dir; /* dir NULL: runs/join-SITE */
     const char *logs;                         /* the value of --logs, or NULL */
+    const char *leave_when;                   /* the value of --leave-when, or NULL */
     /* without a spec: where this machine has the data */
     const char *const *overrides;
     unsigned override_count;

@@ -12,6 +12,7 @@
 #include "base/shell.h"
 #include "ckpt/ckpt.h"
 #include "launch/launch.h"
+#include "run/join_warning.h"
 #include "report/report.h"
 
 static_assert(CHECKPOINT_STORES_MAX == REPORT_STORES_MAX, "the report has each store");
@@ -153,9 +154,10 @@ bool uploads_is_child(const struct uploads *u, pid_t child)
 }
 
 static volatile sig_atomic_t interrupted;
-static void on_signal(int signo)
+static void on_signal(int signo, siginfo_t *info, void *)
 {
-    interrupted = signo;
+    if (!warning_repeats_wish(signo, info->si_pid, true))
+        interrupted = signo;
 }
 
 static void await(struct uploads *u, struct opened_run *run, bool hurry, bool was_signalled)
@@ -178,7 +180,8 @@ static void await(struct uploads *u, struct opened_run *run, bool hurry, bool wa
 int uploads_finish(struct uploads *u, struct opened_run *run, bool hurry, bool was_signalled)
 {
     static const int signals[] = {SIGINT, SIGTERM, SIGHUP, SIGUSR1};
-    struct sigaction before[ARRAY_LEN(signals)], act = {.sa_handler = on_signal};
+    struct sigaction before[ARRAY_LEN(signals)];
+    const struct sigaction act = {.sa_sigaction = on_signal, .sa_flags = SA_SIGINFO};
     char path[PATH_MAX + 32];
     struct err none = ERR_INIT;
     if (!u->count)
