@@ -33,7 +33,7 @@ class Compile(BuildHookInterface):
         build_data["force_include"]["build/wheel-files"] = "viaduct/bundle"
         licences = os.environ.get("VIADUCT_WHEEL_LICENCES")     # of what auditwheel will add
         if licences:
-            info = f"viaduct-{self.metadata.version}.dist-info"
+            info = f"{self.metadata.name.replace('-', '_')}-{self.metadata.version}.dist-info"
             build_data["force_include"][licences] = f"{info}/licenses"
 
     def _make(self, target: str) -> None:

@@ -58,7 +58,7 @@ wheel-files: $(MOVABLE)
 	    $$(find python/viaduct -name '*.py' -o -name '*.env' -o -name py.typed)
 	@for plugin in $(notdir $(PLUGINS)); do install -m 644 $(BUNDLE)/made/$$plugin build/$@/lib/viaduct || exit; done
 
-#: wheel          build/wheel/viaduct-VERSION-*.whl: the Python package, the program and its libraries, for `pip install`
+#: wheel          build/wheel/viaduct_train-VERSION-*.whl: the Python package, the program and its libraries, for `pip install`
 wheel: wheel-files
 	+@packaging/wheel.sh
 

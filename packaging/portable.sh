@@ -8,7 +8,7 @@ out=build/portable
 use_conda "$out/conda" gcc=16 openssl=3 libuv libsqlite jansson xxhash yaml 'hdf5=1.14=nompi*' \
     libhwloc pcre2 zlib cmocka openmpi=4.1 rdma-core
 packaging/copy_sources.sh "$out/source"
-rm -f "$out"/viaduct-*
+rm -f "$out"/viaduct*
 CFLAGS=-g0 BUNDLE_LIBS=$conda/lib AUDITWHEEL_PLAT=manylinux_2_28_$(uname -m) \
     make --no-print-directory -C "$out/source" MODE=release wheel bundle
 
@@ -18,4 +18,4 @@ if ! printf '%s\n' "$needs" GLIBC_2.28 | sort -VC; then
     exit 1
 fi
 mv "$out"/source/build/{wheel/*.whl,bundle/*.tar.zst} "$out"
-ls "$out"/viaduct-*
+ls "$out"/viaduct*

@@ -22,4 +22,4 @@ def main() -> None:
         os.execv(program, [str(program), *sys.argv[1:]])
     except OSError as why:
         sys.exit(f"viaduct: cannot start {program}: {why.strerror}. Install the wheel again: "
-                 "pip install --force-reinstall viaduct-*.whl")
+                 "pip install --force-reinstall viaduct_train-*.whl")

@@ -88,7 +88,7 @@ def test_the_wheel_trains_with_pytorch_on_glibc_2_28(portable, old_root):
          f"python={sys.version_info.major}.{sys.version_info.minor}", CONDA_OVERRIDE_GLIBC="2.28")
     for name in ("libstdc++.so.6", "libgcc_s.so.1", "libz.so.1"):   # every manylinux host has them
         shutil.copy(python / "lib" / name, old_root / "lib64")
-    wheel, = portable.glob("viaduct-*-manylinux_2_28_*.whl")
+    wheel, = portable.glob("viaduct_train-*-manylinux_2_28_*.whl")
     shutil.copy(wheel, old_root)
     inside(old_root, "python3", "-m", "pip", "install", "--no-index", f"/{wheel.name}")
     next(python.glob("lib/python3.*/site-packages")).joinpath("torch.pth").write_text("/packages")

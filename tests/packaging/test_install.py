@@ -235,6 +235,13 @@ def test_wheel_has_every_module_the_licences_and_not_mpi(wheel):
     assert not [name for name in names if "libmpi" in name]
 
 
+def test_the_distribution_is_not_named_like_the_unrelated_package_on_pypi(wheel, alone):
+    assert wheel.name.startswith("viaduct_train-")
+    found = call_bare(alone / "bin/python", "-c", "import importlib.metadata as m; "
+                      "print(*(one.metadata['Name'] for one in m.distributions()))").stdout
+    assert found.split() == ["viaduct-train"]
+
+
 def test_extras_ask_for_the_versions_that_a_run_checks(wheel):
     with zipfile.ZipFile(wheel) as archive:
         name, = (name for name in archive.namelist() if name.endswith(".dist-info/METADATA"))

@@ -26,7 +26,7 @@ secrets:
 
 setup: |
   set -e
-  pip install viaduct-*.whl -r requirements.txt
+  pip install viaduct_train-*.whl -r requirements.txt
   # Fetch the training data here. For several nodes, mount the file system of SITE_DIR.
 
 run: |
