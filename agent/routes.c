@@ -95,8 +95,9 @@ static void look_past_tunnel(struct agent *a, const char *run_address)
     char host[HOST_BYTES];
     struct err err = ERR_INIT;
     link_own_host(a->link, host, sizeof host);
-    if (a->job.spec.sites[a->site_index].nodes < 2 || launch_variables_read().host_address ||
-        !host_is_this_one(host) || !run_address || http_is_loopback(run_address))
+    const struct job_site *site = &a->job.spec.sites[a->site_index];
+    if (site->nodes < 2 || launch_variables_read().host_address || !host_is_this_one(host) ||
+        (!site->ssh.on && (!run_address || http_is_loopback(run_address))))
         return;
     find_own_host(host);
     log_info(&a->log, "other nodes reach this one at %s; VIADUCT_HOST_ADDRESS changes that", host);

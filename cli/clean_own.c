@@ -60,7 +60,7 @@ static const struct {
     {EXPORT "/@(float|quantized|trained|evaluation|triton|serving|card|huggingface|gguf|"
             "compressed-tensors)",
      OWN_MODEL},
-    {"log/@(run|coordinator|@(agent|ps|worker|export|node|uploader)-*)"
+    {"log/@(run|relay|coordinator|@(agent|ps|worker|export|node|uploader)-*)"
      ".@(out|jsonl|times|restricted)",
      OWN_FILE},
     {"log/@(joined-*.@(policy|place|" NUMBER ".txt)|decisions.db?(-wal|-shm))" DRAFT, OWN_FILE},
@@ -69,7 +69,7 @@ static const struct {
     {"slurm/@(state|value-*)", OWN_TREE},
     {"state/@(tls|earlier-tls|tokens|kept-tokens|folder|versions|version-scratch|visits|kernels|"
      "set-aside|kubernetes|teacher|program-*.errors|before-resume|next|next-leader|stored|"
-     "node-" NUMBER ")",
+     "machines|node-" NUMBER ")",
      OWN_TREE},
     {"state/@(agent|gang|node|trained|written)-*", OWN_FILE},
     {"state/@(home|modules|original)" DRAFT, OWN_FILE},

@@ -173,6 +173,9 @@ static int remove_kind(struct clean_subject *s, enum clean_kind kind, const stru
 {
     struct clean_plan p = {0};
     int lock = -1;
+    if (kind == CLEAN_RUN && machines_unreleased(s->dir, stderr) > 0)
+        return err_set(err, ERR_CONFLICT, "nothing was removed; first run: viaduct stop %s",
+                       SHELL_WORD(s->dir));
     /* So no resume begins meanwhile. */
     if (!s->lives && rundirs_hold(s->dir, &lock, err) < 0)
         return err->code == ERR_CONFLICT

@@ -19,6 +19,7 @@ struct finding {
 struct checkup {
     struct machine machine;
     struct gpu_verdict gpus[GPU_TESTS];
+    bool has_other_machines; /* some findings are about them */
     unsigned count;
     struct finding finding[FINDINGS_MAX];
 };
@@ -35,5 +36,10 @@ void doctor_check_machine(struct checkup *c, bool optional);
 /* What the spec of this command line needs on this machine. ERR_NOT_FOUND: no such --site. */
 int doctor_check_spec(struct checkup *c, const struct job_spec *spec, const struct args *a,
                       struct err *err);
+
+/* ---- doctor_ssh.c ---- */
+/* The machines of the sites with `via: ssh`. site: one of them, or NULL for all. */
+int doctor_check_ssh(struct checkup *c, const struct job_spec *spec, const char *site,
+                     struct err *err);
 
 #endif

@@ -23,6 +23,7 @@ struct role {
     bool submits;       /* so the run itself is on other nodes, perhaps in a container */
     unsigned trains;    /* a bit for each site that has ranks here */
     bool may_use_gpus, requires_gpus;
+    bool is_over_ssh; /* --site names a machine that this one reaches */
 };
 
 static int find_role(const struct job_spec *spec, const char *site, struct role *r, struct err *err)
@@ -37,6 +38,7 @@ static int find_role(const struct job_spec *spec, const char *site, struct role 
         found = true;
         r->joined = s->via == VIA_JOIN ? s->name : NULL;
         r->starts = job_site_is_local(s);
+        r->is_over_ssh = s->ssh.is_given;
         r->trains |= s->ranks ? 1u << i : 0;
         r->may_use_gpus = r->may_use_gpus || s->gpus != 0;
         r->requires_gpus = r->requires_gpus || job_required_gpus(s);
@@ -305,6 +307,8 @@ int doctor_check_spec(struct checkup *c, const struct job_spec *spec, const stru
     struct role r;
     struct err why = ERR_INIT;
     TRY(find_role(spec, args_value(a, "--site"), &r, err));
+    if (r.is_over_ssh)
+        return doctor_check_ssh(c, spec, r.joined, err);
     doctor_check_machine(c, false);
     if (!r.submits && run_check_file_limits("doctor", spec, r.joined, &why) < 0)
         lacks(doctor_add(c, "connections", true, "this number of ranks"), why.text,
@@ -327,5 +331,5 @@ int doctor_check_spec(struct checkup *c, const struct job_spec *spec, const stru
               "make `git status` work in the project's folder");
     check_stores(c, &r);
     check_keys(c, &r);
-    return 0;
+    return r.starts && job_has_ssh_site(spec) ? doctor_check_ssh(c, spec, NULL, err) : 0;
 }

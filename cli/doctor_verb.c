@@ -97,9 +97,12 @@ static void print_table(const struct checkup *c, const char *file, unsigned prob
         if (stops_a_run(f)) /* last, where they stay on the screen */
             print_finding(f, "");
     if (problems)
-        printf("\n%u problem%s to fix on this machine.\n", problems, problems == 1 ? "" : "s");
+        printf("\n%u problem%s to fix%s.\n", problems, problems == 1 ? "" : "s",
+               c->has_other_machines ? "" : " on this machine");
     else if (file && warnings)
         printf("\nNo check failed, but read the warnings.\n");
+    else if (c->has_other_machines)
+        printf("\nThe machines have what %s needs.\n", file);
     else
         printf("\nThis machine has what %s needs.\n", file ? file : "every run");
     if (!file)
@@ -109,7 +112,7 @@ static void print_table(const struct checkup *c, const char *file, unsigned prob
 static void print_other_sites(const struct job_spec *spec)
 {
     for (const struct job_site *s = spec->sites; s < spec->sites + spec->site_count; s++)
-        if (!job_site_is_local(s))
+        if (!job_site_is_local(s) && !s->ssh.on)
             printf("To check site %s, repeat this command there with --site %s.\n", s->name,
                    s->name);
 }

@@ -10,6 +10,7 @@
 #include "launch/launch.h"
 #include "cli/script_probe.h"
 #include "plan/plan.h"
+#include "cli/json_fields.h"
 #include "run/run.h"
 
 /* A script that cannot be measured here, where torch may be missing, still has its place. */
@@ -56,6 +57,35 @@ static int gpu_memory(const struct args *a, uint64_t *bytes, struct err *err)
     return 0;
 }
 
+/* The answer has `lines` for people, and `cargo` with all names. */
+static int print_with_machines(const struct run_plan *p, const struct job_spec *spec, bool as_json,
+                               struct err *err)
+{
+    char *text = NULL;
+    size_t size = 0;
+    TRY(machines_ask(spec, "plan", NULL, &text, err));
+    json_t *answer = json_loads(text, 0, NULL), *whole = NULL;
+    const json_t *lines = json_object_get(answer, "lines");
+    free(text);
+    if (as_json) {
+        FILE *f = open_memstream(&text, &size);
+        CHECK(f != NULL && run_print_plan_json(p, NULL, f) == 0 && fclose(f) == 0);
+        whole = json_loads(text, 0, NULL);
+        free(text);
+        json_object_set(whole, "ssh", json_object_get(answer, "cargo"));
+        text = json_dumps(whole, JSON_COMPACT);
+        printf("%s\n", text);
+        free(text);
+    } else {
+        run_print_plan(p, NULL, stdout);
+        for (size_t i = 0; i < json_array_size(lines); i++)
+            printf("%s\n", json_string_value(json_array_get(lines, i)));
+    }
+    json_decref(whole);
+    json_decref(answer);
+    return 0;
+}
+
 static int plan(struct job *job, const struct args *a, struct err *err)
 {
     const struct job_spec *spec = &job->spec;
@@ -75,7 +105,9 @@ static int plan(struct job *job, const struct args *a, struct err *err)
     int rc = link ? run_plan_link(p, link, err) : 0;
     if (rc == 0 && gpu_bytes)
         rc = run_plan_gpu_memory(p, gpu_bytes, err);
-    if (rc == 0 && args_value(a, "--json"))
+    if (rc == 0 && job_has_ssh_site(spec))
+        rc = print_with_machines(p, spec, args_value(a, "--json") != NULL, err);
+    else if (rc == 0 && args_value(a, "--json"))
         rc = run_print_plan_json(p, worker, stdout);
     else if (rc == 0)
         run_print_plan(p, worker, stdout);

@@ -19,6 +19,7 @@
 #include "cli/cli.h"
 #include "net/net.h"
 #include "run/run.h"
+#include "slurm/slurm.h"
 #include "coordinator/coordinator.h"
 
 #define LISTENERS_MAX 4
@@ -141,7 +142,7 @@ static void find_target(const char *dir, char out[ADDRESS_BYTES])
 static void say_who_joins(const struct relay *r)
 {
     for (unsigned i = 0; i < r->job->spec.site_count; i++)
-        if (r->job->spec.sites[i].via == VIA_JOIN)
+        if (r->job->spec.sites[i].via == VIA_JOIN && !r->job->spec.sites[i].ssh.on)
             fprintf(stderr,
                     "site %s joins with: viaduct join --token FILE%s   (FILE: a copy of "
                     "%s/state/tokens/%s.token)\n",
@@ -199,6 +200,12 @@ static int load(struct relay *r, struct err *err)
                        "viaduct submit SPEC --dir %s",
                        r->dir, SHELL_WORD(r->dir));
     TRY(rc);
+    if (job_has_ssh_site(&r->job->spec)) {
+        TRY(machines_resume_relay(r->dir, &r->job->spec, err));
+        fprintf(stderr, "a process in the background looks after the sites with `via: ssh`\n");
+        if (!r->job->spec.address || slurm_first_site(&r->job->spec) < 0)
+            return 0;
+    }
     if (!r->job->spec.coordinator_door)
         return err_set(err, ERR_USAGE,
                        "a relay forwards to the gateway of a run, and this run has none; set "
@@ -215,6 +222,8 @@ static int relay(struct relay *r, const struct args *a, struct err *err)
 {
     char everywhere[16];
     TRY(load(r, err));
+    if (!r->port[0]) /* only SSH leads to the run */
+        return 0;
     snprintf(everywhere, sizeof everywhere, ":%s", r->port);
     const char *at = args_value(a, "--listen") ? args_value(a, "--listen") : everywhere;
     TRY(listen_at(r, at, err));

@@ -85,6 +85,15 @@ static int make_token(const struct args *a, const struct rundir *run, const stru
         fprintf(stderr, "the next start of the run submits its pods\n");
         return 0;
     }
+    if (holder.revoked && job->spec.sites[site].ssh.on) {
+        fprintf(stderr, "the next start of the run prepares its machine\n");
+        return 0;
+    }
+    if (job->spec.sites[site].ssh.on)
+        return err_set(err, ERR_USAGE,
+                       "site '%s' is `via: ssh`, so Viaduct gives it its token. To let it join "
+                       "again: viaduct relay %s",
+                       name, SHELL_WORD(run->path));
     if (job->spec.sites[site].kubernetes.on)
         return err_set(err, ERR_USAGE,
                        "site '%s' is `via: kubernetes`, so each start of the run gives it a new "

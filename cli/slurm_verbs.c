@@ -434,12 +434,13 @@ static int submit(struct job *job, const struct args *a, struct submitted *s, st
         TRY(rundirs_completed(s->dir, job, &s->completed, err));
     s->completed = s->completed && !recovery_is_due(s->dir, &job->spec);
     if (s->completed)
-        return 0;
+        return machines_end(s->dir, true, -1, err);
     snprintf(path, sizeof path, "%s/slurm", s->dir);
     snprintf(s->script, sizeof s->script, "%s/slurm/job.sh", s->dir);
     size_t there = there_of(path);
     bool used = there >= strlen(s->dir);
     TRY(encryption_check(s->dir, &job->spec, used, err));
+    TRY(machines_check(s->dir, &job->spec, !used, err)); /* not after hours in the queue */
     int rc = rundir_make(s->dir, err);
     if (rc == 0)
         rc = fs_mkdirs(&fs_real, path, err);
@@ -456,6 +457,10 @@ static int submit(struct job *job, const struct args *a, struct submitted *s, st
         rc = sbatch(s, err);
     if (rc < 0)
         take_back(s, path, there);
+    if (rc == 0 && (machines_record(s->dir, &job->spec, NULL, err) < 0 ||
+                    machines_submitted(s->dir, &job->spec, err) < 0))
+        return err_wrap(err, "cancel Slurm job %s, because its machines cannot be prepared",
+                        s->job.id);
     return rc;
 }
 
@@ -465,7 +470,12 @@ static void say_relay(const struct job_spec *spec, const struct submitted *s)
     bool joined = false;
     for (unsigned i = 0; i < spec->site_count; i++)
         joined = joined || spec->sites[i].via == VIA_JOIN;
-    if (joined && spec->coordinator_door && !s->completed)
+    if (job_has_ssh_site(spec) && !s->completed)
+        fprintf(stderr,
+                "a process in the background looks after the sites with `via: ssh`; see: viaduct "
+                "status %s\n",
+                SHELL_WORD(s->dir));
+    if (joined && spec->address && spec->coordinator_door && !s->completed)
         fprintf(stderr,
                 "so that other machines can join, keep this command running on the login node: "
                 "viaduct relay %s\n",

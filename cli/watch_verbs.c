@@ -234,6 +234,7 @@ int verb_status(int argc, char **argv)
     } else {
         rc = cli_status_of_ended(dir, args_value(&a, "--json") != NULL, &err);
     }
+    machines_print_status(dir, args_value(&a, "--json") ? stderr : stdout);
     tell_suspended(dir, args_value(&a, "--json") ? stderr : stdout);
     return rc < 0 ? err_print("status", &err) : 0;
 }
@@ -353,7 +354,11 @@ static int tell_stopped(const char *dir)
                 "viaduct stop: warning: Slurm job %llu is still queued for this run; to cancel "
                 "that job: scancel %llu\n",
                 queued, queued);
-    return 0;
+    /* The supervisor may be dead, or in a Slurm job whose relay is. */
+    struct err err = ERR_INIT;
+    return !queued && machines_unreleased(dir, NULL) > 0 && machines_end(dir, true, -1, &err) < 0
+               ? err_print("stop", &err)
+               : 0;
 }
 
 /* The coordinator finds the request in the run directory. One that is just starting removes the
@@ -379,7 +384,7 @@ static int stop_elsewhere(const char *dir, const struct holder *owner, struct er
                            "viaduct status %s. If it continues to train: %s",
                            dir, owner->host, SHELL_WORD(dir), otherwise);
     }
-    return tell_stopped(dir);
+    return 0;
 }
 
 int verb_stop(int argc, char **argv)
@@ -403,7 +408,8 @@ int verb_stop(int argc, char **argv)
     const bool is_held = hold_service(a.positional[0]);
     const bool is_asked = cli_reach(&run, ANSWER_MS, NULL, &err) == 0;
     if (!is_asked && runs_elsewhere(a.positional[0], &owner))
-        return stop_elsewhere(a.positional[0], &owner, &err) < 0 ? err_print("stop", &err) : 0;
+        return stop_elsewhere(a.positional[0], &owner, &err) < 0 ? err_print("stop", &err)
+                                                                 : tell_stopped(a.positional[0]);
     if (!is_asked && !stop_by_signal(a.positional[0])) {
         if (is_held && !unanswered_lives(a.positional[0], &(uint64_t){0})) {
             fprintf(stderr, "%s is not running, and its service will not continue it\n",
@@ -413,6 +419,9 @@ int verb_stop(int argc, char **argv)
         /* It has ended while this command looked for it. */
         if (had_owner && !lease_owner(a.positional[0], &owner))
             return tell_stopped(a.positional[0]);
+        if (machines_unreleased(a.positional[0], NULL) > 0 && !rundirs_lives(a.positional[0]) &&
+            !slurm_notes_queued_job(a.positional[0]))
+            return machines_end(a.positional[0], true, -1, &err) < 0 ? err_print("stop", &err) : 0;
         not_running(a.positional[0], &err);
         return err_print("stop", &err);
     }

@@ -47,7 +47,7 @@ static int append_file(FILE *to, const char *path, struct err *err)
 const char *enrol_address(const struct job_spec *spec, const char *job, char *out)
 {
     bool door = spec->coordinator_door != NULL;
-    snprintf(out, ADDRESS_LIMIT, "%s", spec->address);
+    snprintf(out, ADDRESS_LIMIT, "%s", spec->address ? spec->address : ADDRESS_OF_TUNNEL);
     for (uint32_t i = 0; i < spec->other_address_count; i++)
         snprintf(out + strlen(out), ADDRESS_LIMIT - strlen(out), ",%s", spec->other_addresses[i]);
     snprintf(out + strlen(out), ADDRESS_LIMIT - strlen(out), "%s%s", door ? "/coordinator." : "",

@@ -181,6 +181,7 @@ static void read_sites(struct job *job, const struct tree *root)
         read_keys(t, "sites[]", site);
         site->name = site->name ? site->name : "";
         read_kubernetes(job, t, i);
+        read_ssh(job, t, i);
         if (site->via == VIA_SLURM && site->door_address && !site->door)
             site->door = DOOR_OF_A_JOB;
         site->ps_shards = (uint32_t)bounded(shards, "sites[].ps_shards", list->count > 1 ? 1 : 0);
@@ -314,7 +315,8 @@ static void check_sites(struct job *job, const struct tree *root)
                            "'%s' is also the name of sites[%u] (%s); each site needs its own name",
                            s->sites[i].name, k, line_of(job, tree_get(list->item[k], "name")));
         stay += s->sites[i].via != VIA_JOIN;
-        if (s->sites[i].via == VIA_JOIN && !s->address && !s->coordinator_door) /* else: doors.c */
+        if (s->sites[i].via == VIA_JOIN && !s->sites[i].ssh.on && !s->address &&
+            !s->coordinator_door) /* else: doors.c */
             problem_at(job, tree_get(t, "via"), job_text(job, "sites[%u].via", i), NULL,
                        "machines that join connect to the coordinator; set coordinator.address to "
                        "the HOST:PORT that they use, and coordinator.listen to the same port (%s)",
@@ -475,7 +477,8 @@ static void read_rest(struct job *job, const struct tree *root)
     read_checkpoint_time(root, s);
     if (!tree_at(root, "coordinator.listen") && slurm_nodes(s) > 1)
         s->listen = "0.0.0.0:0";
-    if (!s->address && s->coordinator_door)
+    choose_gateway_for_ssh(job, root);
+    if (!s->address && s->coordinator_door && !s->has_gateway_for_ssh)
         s->address = address_of_door(s);
     s->inside = INSIDE_ALLREDUCE;
     if (!tree_at(root, "checkpoint.replicas"))
@@ -536,6 +539,7 @@ void check_whole(struct job *job, const struct tree *root, bool check_files)
     check_doors(job, root);
     check_encryption(job, root);
     check_joined_sites(job, root);
+    check_ssh_sites(job, root);
     check_metrics(job, root);
     read_mask(job, root);
     read_accept(job, root, check_files);

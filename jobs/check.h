@@ -48,6 +48,11 @@ const char *optimizer_key_is_idle(const struct job_spec *s, const char *path);
 /* serve.c: fills job_spec.serve. */
 void read_serve(struct job *job, const struct tree *root);
 /* check_joined.c. The first makes a site with `via: kubernetes` a joined one. */
+/* Whether the value with this path is one whose variables a shell or the machine expands. */
+bool ssh_is_expanded_later(const char *path);
+void read_ssh(struct job *job, const struct tree *site, uint32_t index);
+void choose_gateway_for_ssh(struct job *job, const struct tree *root);
+void check_ssh_sites(struct job *job, const struct tree *root);
 void read_kubernetes(struct job *job, const struct tree *site, uint32_t index);
 void check_joined_sites(struct job *job, const struct tree *root);
 /* residency.c. Whether `data` beside `worker` is about residency; then only `sources` may be. */

@@ -81,7 +81,7 @@ static void check_other_addresses(struct job *job, const struct tree *root)
         else
             check_dialled(job, t, item_path, t->text, NULL);
     }
-    if (s->other_address_count && !s->coordinator_door)
+    if (s->other_address_count && (!s->coordinator_door || s->has_gateway_for_ssh))
         problem_at(job, list, path, NULL,
                    "these addresses must lead to a gateway; set door: HOST:PORT at a site, and "
                    "name that site in coordinator.door");
@@ -103,7 +103,9 @@ void check_doors(struct job *job, const struct tree *root)
     chosen = s->coordinator_door ? chosen : NULL;
     for (uint32_t i = 0; i < s->site_count; i++) {
         names[i] = s->sites[i].name;
-        joined = joined || s->sites[i].via == VIA_JOIN;
+        joined = joined || (s->sites[i].via == VIA_JOIN && !s->sites[i].ssh.on);
+        if (s->has_gateway_for_ssh && &s->sites[i] == job_gateway_site(s))
+            continue;
         check_door(job, list && list->kind == TREE_LIST ? list->item[i] : NULL, i);
         if (chosen && strcmp(s->sites[i].name, s->coordinator_door) == 0) {
             at_site = &s->sites[i];

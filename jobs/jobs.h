@@ -19,6 +19,7 @@
 #include "jobs/connections.h"
 #include "jobs/problems.h"
 #include "jobs/site_files.h"
+#include "jobs/ssh.h"
 #include "jobs/version.h"
 
 #define SITES_MAX 8
@@ -38,8 +39,8 @@
 enum job_family { FAMILY_MLP, FAMILY_CNN };
 enum job_schedule { SCHEDULE_CONSTANT, SCHEDULE_LINEAR, SCHEDULE_COSINE, SCHEDULE_STEP };
 enum job_loss { LOSS_CROSS_ENTROPY, LOSS_MSE, LOSS_BCE };
-/* No loaded site is VIA_KUBERNETES: it is VIA_JOIN, with kubernetes.on. */
-enum job_via { VIA_LOCAL, VIA_MPIRUN, VIA_SLURM, VIA_JOIN, VIA_KUBERNETES };
+/* No loaded site is VIA_KUBERNETES or VIA_SSH: it is VIA_JOIN, with kubernetes.on or ssh.on. */
+enum job_via { VIA_LOCAL, VIA_MPIRUN, VIA_SLURM, VIA_JOIN, VIA_KUBERNETES, VIA_SSH };
 const char *job_via_word(enum job_via via);
 enum job_between { BETWEEN_SYNC, BETWEEN_LOCAL };
 enum job_inside { INSIDE_ALLREDUCE, INSIDE_PS };
@@ -184,11 +185,14 @@ struct job_site {
     const char *door, *door_address;
     struct job_slurm slurm;
     struct job_kubernetes kubernetes;
+    struct job_ssh ssh;
 };
 
 /* As the spec has it. */
 static inline enum job_via job_written_via(const struct job_site *site)
 {
+    if (site->ssh.on)
+        return VIA_SSH;
     return site->kubernetes.on ? VIA_KUBERNETES : site->via;
 }
 
@@ -264,6 +268,7 @@ struct job_spec {
     const char *address; /* coordinator.address or NULL */
     /* site whose front door the coordinator stands behind, or NULL: it listens itself */
     const char *coordinator_door;
+    bool has_gateway_for_ssh; /* that door is not in the spec, and only SSH leads to it */
     uint32_t other_address_count;
     const char *other_addresses[OTHER_ADDRESSES_MAX]; /* of that door */
     const char *metrics; /* coordinator.metrics, HOST:PORT, or NULL: not shown */

@@ -2,6 +2,7 @@
 
 #include "jobs/keys_rows.h"
 #include "jobs/keys_serve.h"
+#include "jobs/keys_ssh.h"
 #include "jobs/keys_torchrun.h"
 
 #define BIG 1e15
@@ -190,7 +191,7 @@ const struct key keys[] = {
      .doc = "list of sites, default: one local site with one rank"},
     {"sites[]", KEY_MAP, .doc = "a site: nodes with a fast network between them"},
     {"sites[].name", KEY_NAME, .required = true, SITE(name), .doc = "unique name"},
-    {"sites[].via", KEY_ENUM, CHOICES("local", "mpirun", "slurm", "join", "kubernetes"),
+    {"sites[].via", KEY_ENUM, CHOICES("local", "mpirun", "slurm", "join", "kubernetes", "ssh"),
      .fallback = "local", SITE(via), .doc = "how the processes of the site start"},
     {"sites[].token", KEY_ENUM, CHOICES("single-use", "reusable"), SITE(token),
      .doc = "with reusable, a machine that replaces a lost one joins with the same token; default: "
@@ -223,8 +224,9 @@ const struct key keys[] = {
      .doc = "HOST:PORT under which others reach the gateway, if it is behind NAT or a forwarded "
             "port; for a Slurm site: the login node, where `viaduct relay` runs; default: `door`"},
     {"sites[].nodes", KEY_INT, 1, SITE_NODES_MAX, .fallback = "1", SITE(nodes),
-     .doc = "slurm, join, kubernetes: number of nodes; ranks are spread evenly; at most 64 without "
-            "`parallel: script` or `torchrun`"},
+     .doc = "slurm, join, kubernetes, ssh: number of nodes; ranks are spread evenly; at most 64 "
+            "without `parallel: script` or `torchrun`"},
+    SSH_KEYS,
     {"sites[].kubernetes", KEY_MAP, SITE(kubernetes.on),
      .doc = "the pods of a site with `via: kubernetes`, one per node"},
     {"sites[].kubernetes.image", KEY_TEXT, .required = true, SITE(kubernetes.image),

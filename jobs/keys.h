@@ -44,6 +44,7 @@ struct key {
     bool exclusive_min;      /* greater than min */
     bool required, nullable; /* nullable: `null` has a meaning of its own */
     bool beside;             /* a relative path counts from the spec's folder */
+    bool or_one;             /* a list: a single element may stand without brackets */
     /* the key that may be given instead: then this one is not required, and an error */
     const char *instead;
     /* A map, an integer or a duration: the word that may stand instead of it, as if it were not

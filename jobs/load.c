@@ -225,7 +225,8 @@ static void expand(struct job *job, struct expansion *e, struct tree *t, const c
             snprintf(below, sizeof below, "%.150s[%u]", path, i);
         expand(job, e, t->item[i], below);
     }
-    if (t->kind != TREE_SCALAR || (is_for_script(path) && private_take(job, e->beside, t)))
+    if (t->kind != TREE_SCALAR || ssh_is_expanded_later(path) ||
+        (is_for_script(path) && private_take(job, e->beside, t)))
         return;
     const char *home = take_home(job, t, path); /* a dollar sign in it is no variable */
     expand_variables(job, e, t, path);

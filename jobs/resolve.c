@@ -337,6 +337,7 @@ static void add_site(struct text *t, const struct job_site *site, bool first)
     add_keys(t, "sites[]", &plain, ", ");
     if (site->via == VIA_SLURM || (site->via == VIA_JOIN && site->slurm.given))
         add_slurm(t, &site->slurm, first || site->via == VIA_JOIN);
+    add(t, "%s", site->ssh.on ? ", host: []" : ""); /* see struct job_ssh */
     if (site->door)
         add_text(t, ", door", site->door);
     if (site->door_address)
@@ -453,6 +454,10 @@ void resolve_text(struct job *job)
     /* what stands for nothing */
     if (s->coordinator_door)
         s->listen = NULL;
+    if (s->has_gateway_for_ssh) {
+        struct job_site *gateway = &s->sites[job_gateway_site(s) - s->sites];
+        s->coordinator_door = gateway->door = gateway->door_address = NULL;
+    }
     if (!s->registry && strcmp(s->registry_model, s->name) == 0)
         s->registry_model = NULL;
     add(&t, "viaduct: v1\nname: %s%s%s\n", quote_of(s->name), s->name, quote_of(s->name));

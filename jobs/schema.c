@@ -80,10 +80,16 @@ static void print_type(FILE *out, const struct key *k, unsigned indent)
     case KEY_MAP: print_children(out, k->path, indent); break;
     case KEY_LIST:
         snprintf(item, sizeof item, "%s[]", k->path);
+        if (k->or_one) {
+            fputs("\"anyOf\": [", out);
+            print_key(out, key_find(item), indent + 2);
+            fputs(", {", out);
+        }
         fprintf(out,
                 "\"type\": \"array\", \"minItems\": %.0f, \"maxItems\": %.0f, \"items\": ", k->min,
                 k->max);
         print_key(out, key_find(item), indent + 2);
+        fputs(k->or_one ? "}]" : "", out);
         break;
     case KEY_NAME:
         fprintf(out, "\"type\": \"string\", \"pattern\": \"^[a-z0-9][a-z0-9-]{0,62}$\"");

@@ -13,12 +13,15 @@
 #define DEFAULT_SERVERS_MAX 8U
 #define CORES_PER_SERVER 8 /* of a node that trains on CPUs */
 #define FEW_RANKS 4        /* with `gpus: auto`, so many may be a trial on CPUs */
+#define SSH_SERVERS 4U     /* SSH lets a connection have only 2 MiB on their way */
 
 static uint32_t servers_wanted(const struct job_site *site)
 {
     uint32_t ranks = job_node_ranks(site), gpus = job_required_gpus(site);
     if (site->gpus == GPUS_AUTO && ranks > FEW_RANKS)
         gpus = ranks;
+    if (site->ssh.on)
+        return MAX(MAX(MIN(gpus, ranks), ranks * site->threads / CORES_PER_SERVER), SSH_SERVERS);
     return MAX(MIN(gpus, ranks), ranks * site->threads / CORES_PER_SERVER);
 }
 

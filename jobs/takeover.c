@@ -51,8 +51,11 @@ int job_for_takeover(struct job *job, const char *door, const char *door_address
                        SITES_MAX);
     if (!job_has_hub(s))
         add_hub(job);
-    for (uint32_t i = 0; i < s->site_count; i++) /* its pods may run, and have the seals */
+    for (uint32_t i = 0; i < s->site_count; i++) { /* its pods may run, and have the seals */
         s->sites[i].kubernetes = (struct job_kubernetes){0};
+        s->sites[i].ssh = (struct job_ssh){0};
+    }
+    s->has_gateway_for_ssh = false;
     s->sites[0].door = kept(job, door);
     s->sites[0].door_address = kept(job, door_address);
     s->coordinator_door = s->sites[0].name;
@@ -70,6 +73,7 @@ void job_follow_takeover(struct job *job, const struct job_spec *hub)
     s->site_count = hub->site_count;
     s->other_address_count = hub->other_address_count;
     s->coordinator_door = hub->coordinator_door;
+    s->has_gateway_for_ssh = false;
     s->listen = hub->listen;
     s->address = hub->address;
     s->silence_s = hub->silence_s;

@@ -367,6 +367,10 @@ static bool is_given(struct job *job, const struct key *k, const struct tree *t,
 
 static void check_list(struct job *job, const struct key *k, const struct tree *t, const char *path)
 {
+    if (k->or_one && t->kind == TREE_SCALAR) {
+        check_value(job, key_find(job_text(job, "%s[]", k->path)), t, path);
+        return;
+    }
     if (t->kind != TREE_LIST) {
         wrong_type(job, t, path, "a list");
         return;

@@ -9,6 +9,7 @@
 #include "base/failpoint.h"
 #include "base/security/audit.h"
 #include "coordinator/coordinator.h"
+#include "run/machines.h"
 
 enum { LOOK_MS = 100, GONE_MS = 10000, PATH_BYTES = PATH_MAX + 32 };
 
@@ -100,10 +101,31 @@ static int record(const struct change *c, struct err *err)
     return rc;
 }
 
+/* Hosts and commands count only from a user on this machine, and only for a site that is new. */
+static int check_machines(const struct change *c, struct err *err)
+{
+    const struct job_spec *now = &c->now.spec;
+    for (const struct job_site *s = now->sites; s < now->sites + now->site_count; s++) {
+        const bool is_added = !version_has_site(&c->was.spec, s->name);
+        if (s->ssh.on && is_added && c->q->by)
+            return err_set(err, ERR_DENIED,
+                           "site %s is `via: ssh`, which only a command on the run's own machine "
+                           "can add",
+                           s->name);
+        if (!is_added && machines_differ(c->run.path, s))
+            return err_set(err, ERR_USAGE,
+                           "the machine of site %s and its commands cannot change while the run is "
+                           "live; stop and resume it",
+                           s->name);
+    }
+    return machines_check(c->run.path, now, false, err);
+}
+
 /* *is_new: something differs, or the user knows of a change that no version has. */
 static int propose(struct change *c, bool *is_new, struct err *err)
 {
     char dir[PATH_MAX];
+    TRY(check_machines(c, err));
     TRY(version_store(&c->now, version_folder(c->run.path, c->proposal.number, dir), err));
     TRY(version_read(dir, dir, &c->after, err));
     *is_new = c->q->is_forced || *c->keys || change_files(c, NULL, NULL) > 0;
@@ -111,6 +133,9 @@ static int propose(struct change *c, bool *is_new, struct err *err)
         return 0;
     TRY(change_check(c, err));
     TRY(record(c, err));
+    TRY(machines_record(c->run.path, &c->now.spec, &c->was.spec, err));
+    if (job_has_ssh_site(&c->now.spec) && !c->q->by && !machines_relay_lives(c->run.path))
+        TRY(machines_start_relay(c->run.path, &c->now.spec, err));
     failpoint_init_below(c->run.path);
     failpoint(FAIL_VERSION_PROPOSE);
     return versions_propose(c->run.path, c->proposal, err);
@@ -127,7 +152,12 @@ static void invite(const void *arg)
             continue;
         (void)snprintf(path, sizeof path, "%s/state/tokens/%s.token", c->run.path,
                        now->sites[i].name);
-        invitation_print(&c->run, now, i, path);
+        if (now->sites[i].ssh.on)
+            (void)fprintf(stderr,
+                          "Viaduct prepares the machine of site %s; see: viaduct status %s\n",
+                          now->sites[i].name, SHELL_WORD(c->run.path));
+        else
+            invitation_print(&c->run, now, i, path);
         (void)fputs(version_only_adds(&c->was.spec, now)
                         ? "  the other sites train on, and it enters at a save when it is ready\n"
                         : "  the run waits for it, because other sites have changed too\n",

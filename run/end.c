@@ -233,7 +233,7 @@ int supervisor_end(struct supervisor *s)
         return 128 + s->signo;
     if (s->cause)
         return s->cause->code;
-    if (!over || script_failed)
+    if (!over || script_failed || (s->machines.has_failed && strcmp(status, "completed") != 0))
         return err_exit_code(ERR_JOB);
     /* Another process got the signal. A service must not succeed before its recovery run. */
     const bool returns = strcmp(status, "stopped") == 0 && service_returns(s->dir.run.path);

@@ -83,6 +83,11 @@ static int set_up(struct world *w, struct err *err)
     if (w->run->coordinator)
         return set_up_visit(w, err);
     for (unsigned i = 0; i < spec->site_count; i++) {
+        if (spec->sites[i].ssh.on)
+            return err_set(err, ERR_USAGE,
+                           "site '%s' is `via: ssh`, and a run under mpirun prepares no machine. "
+                           "Start `viaduct run` without mpirun",
+                           spec->sites[i].name);
         if (spec->sites[i].kubernetes.on)
             return err_set(err, ERR_USAGE,
                            "site '%s' is `via: kubernetes`, and a run under mpirun submits no Job. "

@@ -129,6 +129,29 @@ int join_check_override(const char *override, struct err *err);
 /* ERR_NOT_FOUND, with the nearest name. */
 int join_find_site(const struct job_spec *spec, const char *name, unsigned *index, struct err *err);
 
+/* ---- the machines of the sites with `via: ssh` (machines.h) ---- */
+/* ERR_USAGE: nothing names the machine of a site. reaches_hosts: it also looks at those machines
+ * that exist, prints what they lack, and returns ERR_JOB then. */
+int machines_check(const char *dir, const struct job_spec *spec, bool reaches_hosts,
+                   struct err *err);
+/* Records the hosts and commands that the spec has. Only a command of the user on this machine may
+ * call it. only_new: sites that `was` has keep their records; NULL: none does. */
+int machines_record(const char *dir, const struct job_spec *spec, const struct job_spec *only_new,
+                    struct err *err);
+/* verb: "check" or "plan". site: NULL for all. *answer: JSON; malloc. */
+int machines_ask(const struct job_spec *spec, const char *verb, const char *site, char **answer,
+                 struct err *err);
+/* Starts the relay for a Slurm job that is in the queue. */
+int machines_submitted(const char *dir, const struct job_spec *spec, struct err *err);
+/* Starts a relay that also tries the sites again which an earlier one has given up. */
+int machines_resume_relay(const char *dir, const struct job_spec *spec, struct err *err);
+/* Lets the relay release all machines. waits: prints its lines from the offset `shown` on, or its
+ * new ones for -1, until it is done; ERR_TEMPORARY if a machine is left. */
+int machines_end(const char *dir, bool waits, long shown, struct err *err);
+/* Counts the machines that may cost money, and names them unless `out` is NULL. */
+unsigned machines_unreleased(const char *dir, FILE *out);
+void machines_print_status(const char *dir, FILE *out);
+
 /* ---- `viaduct takeover` ---- */
 struct takeover_request {
     const char *site_dir;            /* of `viaduct join` */

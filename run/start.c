@@ -271,6 +271,7 @@ static int prepare(struct supervisor *s, const struct run_request *q, int *code,
         return err_wrap(err, "checkpoint.to");
     TRY(check_gpus(&s->job.spec, err));
     TRY(kubernetes_check(&s->job.spec, err));
+    TRY(machines_check(dir, &s->job.spec, false, err));
     TRY(export_trial(&s->job, dir, resume, err));
     TRY(recovery_check_idle(dir, err));
     if (resume)
@@ -295,6 +296,7 @@ static int prepare(struct supervisor *s, const struct run_request *q, int *code,
     if (completed)
         return tell_completed(s, code);
     TRY(version_begin(&s->version, s->dir.run.path, &s->job, err));
+    TRY(machines_record(s->dir.run.path, &s->job.spec, NULL, err));
     TRY(origin_ask_sites(s->dir.run.path, err));
     TRY(record_start(s, from, err));
     job_worker_of(&s->job.spec, &s->script);
@@ -375,6 +377,21 @@ static struct supervisor *supervisor_new(void)
     return s;
 }
 
+/* Releases the machines of `via: ssh`, unless another start follows. Returns the exit code. */
+static int end_machines(const struct supervisor *s, int code)
+{
+    struct err err = ERR_INIT;
+    const bool was_ours = s->opened || s->version.follows_pause || code == 0;
+    if (!was_ours || s->version.pauses || s->lost.code || slurm_notes_queued_job(s->dir_name) ||
+        (service_is_managed(s->dir_name) && managed_is_paused(s->dir_name)))
+        return code;
+    const long shown = s->machines.is_used ? s->machines.shown : -1;
+    if (machines_end(s->dir_name, slurm_first_site(&s->job.spec) < 0, shown, &err) == 0)
+        return code;
+    const int own = err_print("run", &err);
+    return code ? code : own;
+}
+
 /* Of s->job, which stays. Returns the exit code. */
 static int run_one(struct supervisor *s, const struct run_request *q)
 {
@@ -413,7 +430,7 @@ static int run_one(struct supervisor *s, const struct run_request *q)
     for (unsigned i = 0; i < ARRAY_LEN(s->parent_pipe); i++)
         if (s->parent_pipe[i] >= 0)
             close(s->parent_pipe[i]);
-    return code;
+    return end_machines(s, code);
 }
 
 /* first: the command line of `viaduct run`, or NULL. */

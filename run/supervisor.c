@@ -296,6 +296,7 @@ static void on_tick(void *arg)
     end_when_all_over(s);               /* nothing reports the end of a script without an agent */
     live_tick(s->live);
     uploads_tend(&s->uploads);
+    machines_watch(&s->machines, s->dir.run.path, &s->job.spec, s->live, s->farewell);
     replace_hung_coordinator(s);
     if (waits_in_vain(s)) {
         log_error(&s->log,
@@ -447,10 +448,11 @@ static int expect_visitors(struct supervisor *s, struct err *err)
     for (unsigned i = 0; i < spec->site_count; i++) {
         if (spec->sites[i].via != VIA_JOIN)
             continue;
-        snprintf(host, sizeof host, "%.*s", (int)(strrchr(spec->address, ':') - spec->address),
-                 spec->address);
-        if (!launch_variables_read().host_address)
+        if (spec->address && !launch_variables_read().host_address) {
+            snprintf(host, sizeof host, "%.*s", (int)(strrchr(spec->address, ':') - spec->address),
+                     spec->address);
             TRY(launch_variables_keep(&(struct launch_variables){.host_address = host}, err));
+        }
         struct access_entry holder;
         TRY(access_holder(s->dir.run.path, spec->sites[i].name, &holder, err));
         if (holder.revoked) {
@@ -466,7 +468,7 @@ static int expect_visitors(struct supervisor *s, struct err *err)
             TRY(kubernetes_submit(&s->pods[i], spec, i, &s->dir.run, path, err));
             continue;
         }
-        if (!takes_over(s, i) && !has_joined(s, spec->sites[i].name))
+        if (!spec->sites[i].ssh.on && !takes_over(s, i) && !has_joined(s, spec->sites[i].name))
             invitation_print(&s->dir.run, spec, i, path);
     }
     return 0;
@@ -499,6 +501,7 @@ static void show_first_rank(struct supervisor *s)
 int supervisor_start(struct supervisor *s, const char *external_site, struct err *err)
 {
     TRY(expect_visitors(s, err));
+    TRY(machines_begin(&s->machines, s->dir.run.path, &s->job.spec, s->version.follows_pause, err));
     TRY(expect_mpi_hosts(s, external_site, err));
     TRY(loop_new(&s->loop, err));
     if (pipe2(s->parent_pipe, O_CLOEXEC) < 0)

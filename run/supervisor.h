@@ -6,6 +6,7 @@
 #include "device/device.h"
 #include "run/kubernetes.h"
 #include "run/live.h"
+#include "run/machines.h"
 #include "run/recovery.h"
 #include "run/rundirs.h"
 #include "run/slurm_run.h"
@@ -47,6 +48,7 @@ struct supervisor {
     unsigned minder_count;
     struct live *live;
     struct uploads uploads;
+    struct machines machines;
     struct kubernetes *pods[SITES_MAX]; /* of each site; NULL: it has no Job */
     struct slurm_run *slurm;            /* NULL: no site is `via: slurm` */
     char mpi_address[128];      /* where other hosts of an MPI job reach this one, or empty */

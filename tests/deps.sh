@@ -10,7 +10,7 @@ quick="age ccache git iproute2 openssl"
 lint="git clang-22 clang-format-22 clang-tidy-22 shellcheck"
 # The releases that tests/compat builds need libzstd.
 test="$quick $lint libclang-rt-22-dev iptables chromium libzstd-dev
- tinyproxy-bin socat"
+ tinyproxy-bin socat openssh-client rsync"
 wanted="$build"
 [ "${1:-build}" = quick ] && wanted="$build $quick"
 [ "${1:-build}" = lint ] && wanted="$build $lint"
@@ -25,7 +25,7 @@ wanted="$build"
 # Prometheus (metrics.py), systemd-analyze (packaging.py), exFAT (filesystems.py), musl (tests/world/test_version_writes.py). Only a user who is not root may lack them.
 optional=()
 [ "${1:-build}" = test ] && optional+=("zsh fish" "mandoc groff-base" "musl-tools")
-[ "${1:-build}" = test ] && [ "$(id -u)" -eq 0 ] && optional+=("slurmctld slurmd slurm-client slurm-wlm-basic-plugins munge" "prometheus python3-yaml" "systemd" "exfatprogs exfat-fuse")
+[ "${1:-build}" = test ] && [ "$(id -u)" -eq 0 ] && optional+=("slurmctld slurmd slurm-client slurm-wlm-basic-plugins munge" "prometheus python3-yaml" "systemd" "openssh-server" "exfatprogs exfat-fuse")
 [ "${1:-build}" = long ] && optional+=("nfs-kernel-server" "containerd")
 not_there() {
     for p in "$@"; do
@@ -64,6 +64,7 @@ for packages in "${optional[@]}"; do
     }
 done
 # Nor at the next boot.
+case "$extra" in *" openssh-server"*) command -v systemctl >/dev/null && $as_root systemctl disable -q ssh.service ;; esac
 case "$extra" in *" prometheus"*) command -v systemctl >/dev/null && $as_root systemctl disable -q prometheus.service ;; esac
 case "$extra" in *" nfs-kernel-server"*) command -v systemctl >/dev/null && $as_root systemctl disable -q nfs-server.service rpcbind.service rpcbind.socket ;; esac
 case "$extra" in

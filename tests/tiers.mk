@@ -128,7 +128,7 @@ quick-packages:
 	@tests/cached_venv.sh pytest torch
 all-packages:
 	@tests/cached_venv.sh lint docs pytest torch models tools frameworks shrink presidio deepspeed \
-	    rare_frameworks
+	    rare_frameworks ssh
 all-tools:
 	@bash tests/oracle/tools.sh llama traefik kubernetes actionlint store
 release-builds:

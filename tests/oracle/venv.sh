@@ -197,6 +197,12 @@ group_tools() {
     imports 'h5py, jsonschema, grafana_foundation_sdk, tensorboard, kubernetes, kubernetes_validate'
 }
 
+# What `via: ssh` needs on the user's machine.
+group_ssh() {
+    install uv patchelf
+    imports uv
+}
+
 # The commands of a group, and of the groups that it needs.
 recipe() {
     local text

@@ -1,0 +1,1 @@
+"""The sites with `via: ssh`: starts, prepares, connects and releases their machines. No torch."""

@@ -1,0 +1,114 @@
+"""All that travels to a machine over SSH, as it is on this machine now."""
+from __future__ import annotations
+
+import hashlib
+import importlib
+import os
+import socket
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from . import packages
+from .binaries import Kit, find_tool, viaduct_kit
+from .errors import Failed
+from .records import Given, Start
+
+INSTALL = {"ssh": "apt-get install openssh-client", "rsync": "apt-get install rsync",
+           "patchelf": "pip install patchelf", "uv": "pip install uv",
+           "age": "apt-get install age", "rclone": "install rclone 1.62 or newer"}
+
+
+@dataclass(frozen=True)
+class File:
+    folder: Path        # on this machine
+    name: str           # below that folder, and below its counterpart
+    size_bytes: int
+    modified_s: int
+
+    @staticmethod
+    def at(folder: Path, name: str) -> File:
+        try:
+            found = os.stat(os.path.join(folder, name))
+        except OSError as why:
+            raise Failed(f"cannot read {folder / name}: {why.strerror}") from None
+        return File(folder, name, found.st_size, int(found.st_mtime))
+
+
+def _is_foreign(folder: str) -> bool:
+    """A virtual environment, or the directory of a run."""
+    return any(os.path.exists(os.path.join(folder, name)) for name in ("pyvenv.cfg", "state/job"))
+
+
+def input_names(start: Start) -> Iterator[str]:
+    """The files of the large inputs. It follows links, as the program does."""
+    left_out = {os.path.normpath(os.path.join(start.folder, name))
+                for name in (*start.local, *filter(None, [start.saves]))}
+
+    def walk(name: str, above: frozenset[str]) -> Iterator[str]:
+        path = os.path.normpath(os.path.join(start.folder, name))
+        if path in left_out:
+            return
+        if os.path.isfile(path):
+            yield os.path.normpath(name)
+        elif os.path.isdir(path) and (real := os.path.realpath(path)) not in above and \
+                not (above and _is_foreign(path)):
+            for entry in sorted(os.listdir(path)):
+                if not entry.startswith("."):
+                    yield from walk(os.path.join(name, entry), above | {real})
+
+    for name in start.inputs:
+        if not os.path.exists(os.path.join(start.folder, name)):
+            raise Failed(f"{os.path.join(start.folder, name)} of worker.inputs does not exist")
+        yield from walk(name, frozenset())
+
+
+def _digest(text: str) -> str:
+    return hashlib.sha256(os.fsencode(text)).hexdigest()[:16]
+
+
+class Cargo:
+    """Each `part` is a folder on the machine whose name follows from its content."""
+
+    def __init__(self, program: Path, start: Start, given: Given) -> None:
+        sent_along = ["age"] * bool(start.key) + ["rclone"] * (start.has_hub and start.has_store)
+        needed = ["ssh", "rsync", "patchelf", *["uv"] * (not given.setup), *sent_along]
+        tools = {name: path for name in needed if (path := find_tool(name))}
+        if missing := [name for name in needed if name not in tools]:
+            raise Failed(f"your own machine lacks {', '.join(missing)}; "
+                         f"{'; '.join(INSTALL[name] for name in missing)}")
+        importlib.invalidate_caches()
+        working_folder = Path(start.folder).resolve()
+        self.rsync = Kit("rsync", {"bin/rsync": tools["rsync"]})
+        self.viaduct = viaduct_kit(program, {name: tools[name] for name in sent_along})
+        self.uv = None if given.setup else Kit("uv", {"bin/uv": tools["uv"]})
+        self.packages = {} if given.setup else packages.installed()
+        listed = [(p.name, p.version, p.digest) for _, p in sorted(self.packages.items())]
+        self.environment = None if given.setup else \
+            f"environments/python{packages.VERSION}-{_digest(repr(listed))}"
+        # Each run gets hard links to these, so the next run of a project finds them there.
+        self.cache = f"projects/{_digest(f'{socket.gethostname()} {working_folder}')}"
+        self.inputs = [File.at(Path(start.folder), name)
+                       for name in dict.fromkeys(input_names(start))]
+        self.own = [File.at(folder, name)
+                    for folder, names in packages.own_files(working_folder).items() for name in names]
+
+    @property
+    def files(self) -> dict[str, list[File]]:
+        """By the folder on the machine."""
+        return {f"{self.cache}/inputs": self.inputs, f"{self.cache}/packages": self.own}
+
+    @property
+    def parts(self) -> dict[str, int]:
+        """With their sizes in bytes."""
+        found = {kit.part: kit.size_bytes for kit in (self.rsync, self.viaduct, self.uv) if kit}
+        if self.environment:
+            found[self.environment] = sum(each.size_bytes for each in self.packages.values())
+        return found
+
+
+def size_text(size_bytes: float) -> str:
+    for unit, factor in ("TB", 1e12), ("GB", 1e9), ("MB", 1e6):
+        if size_bytes >= factor:
+            return f"{size_bytes / factor:.1f} {unit}"
+    return f"{size_bytes / 1e3:.0f} kB"
