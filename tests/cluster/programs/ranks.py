@@ -74,6 +74,7 @@ class UnderViaduct(Plain):
         from viaduct.world.folder import attach
         from viaduct.world.folder.program import ordering, watcher
         place, journal = from_environment(), attach._journal()
+        attach._weight_count = attach._weights_checksum = lambda _: 0       # they import PyTorch
         start.claim()
         start.attach()
         self._order = ordering.Ordering(place, journal)
