@@ -333,7 +333,8 @@ static const struct verb verbs_of_runs[] = {
                   "for a scheduler that restarts failed commands: exits with 143 after SIGTERM, "
                   "and waits for the return of another node that has left. It uses a new token "
                   "even if --dir has joined before"}},
-     .exits = "0 the run ended, or this machine left it|3 the run failed, or refused this site|5 "
+     .exits = "0 the run ended, or this machine left it|3 the run failed, or refused this site|4 "
+              "this machine lacks a package, an input or disk space|5 "
               "the token or the certificate was refused|75 the coordinator was unreachable, or "
               "another node did not come|143 this machine left after SIGTERM or a warning, with "
               "--managed",

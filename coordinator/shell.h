@@ -540,6 +540,9 @@ void shell_report_committed(struct shell *s, const struct record *r);
 bool shell_has_committed(const struct shell *s); /* a round, in this start */
 /* The newest value of each process; the sum is over all that ever were. */
 void shell_wan_heard(struct shell *s, struct process_id who, uint64_t sent_bytes);
+/* shell_needs.c: before the answer that brings the site a version */
+int shell_send_needs(const struct shell *s, struct link *link, struct err *err);
+
 void shell_sample(struct shell *s); /* for rates; on every tick */
 /* connected ranks; shards it should have, and those connected */
 struct site_up {

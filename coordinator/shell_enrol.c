@@ -44,6 +44,7 @@ static int answer(struct shell *s, const struct question *q, struct err *err)
 {
     struct msg_enrolled reply = {0};
     snprintf(reply.name, sizeof reply.name, "%s", s->job.spec.name);
+    TRY(shell_send_needs(s, q->link, err));
     TRY(link_send(q->link, MSG_ENROLLED, 0, &reply, &(struct bytes){q->image, q->size}, 1, err));
     shell_event(s, "enrolled", q->m->site, core_round(s->core),
                 "a machine used the token of this site, with key %s", q->key.id);

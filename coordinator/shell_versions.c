@@ -58,8 +58,9 @@ static void send_version(const struct shell *s, struct link *link, unsigned site
         (void)version_read(version_folder(s->run.path, v->proposed, dir), dir, &proposed, &err);
     (void)snprintf(piece.text, sizeof piece.text, "%.*s", (int)sizeof piece.text - 1, err.text);
     const struct version *sent = number ? &proposed : &v->current;
-    if (link_queued(link) > 0 || link_send(link, MSG_PIECE, 0, &piece,
-                                           &(struct bytes){sent->image, sent->size}, 1, &err) < 0)
+    if (link_queued(link) > 0 || (!number && shell_send_needs(s, link, &err) < 0) ||
+        link_send(link, MSG_PIECE, 0, &piece, &(struct bytes){sent->image, sent->size}, 1, &err) <
+            0)
         link_close(link);
     version_free(&proposed);
 }

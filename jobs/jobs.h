@@ -17,6 +17,7 @@
 #include "base/security/secrets.h"
 #include "jobs/between.h"
 #include "jobs/connections.h"
+#include "jobs/needs.h"
 #include "jobs/problems.h"
 #include "jobs/site_files.h"
 #include "jobs/version.h"

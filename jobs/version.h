@@ -19,6 +19,7 @@ enum version_part {
 };
 #define VERSION_BACK_FILE "state/asked-back"
 #define VERSION_HELD_FILE "state/version-held" /* the image of the version that a joined site has */
+#define VERSION_SCRATCH_DIR "state/version-scratch"
 #define VERSION_IMAGE_BYTES (21U << 20)
 
 struct version { /* zeroed: none */

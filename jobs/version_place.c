@@ -66,6 +66,7 @@ struct site {
     char script[PATH_MAX + 8]; /* the folder of its program */
     bool has_checkout;         /* then no file arrives there */
     const struct version *after;
+    const struct needs *needs;
     void (*visit)(const struct site *s, const char *folder, bool arrives,
                   const struct version_change *c);
     FILE *out;
@@ -174,6 +175,8 @@ static void set_aside(const struct site *s, const char *folder, bool arrives,
     char path[PATH_BYTES], to[PATH_BYTES];
     (void)snprintf(path, sizeof path, "%s/%s", folder, c->name);
     (void)snprintf(to, sizeof to, "%s/state/set-aside/%s", s->dir, c->name);
+    if (folder == s->working_folder && !(c->places & IS_MODULE) && needs_hold(s->needs, c->name))
+        return; /* its input has only grown too large for the version */
     if (s->err->code || !arrives || c->after.data || access(path, F_OK) < 0 || is_own(folder, c) ||
         move(path, to, s->err) < 0)
         return;
@@ -185,8 +188,11 @@ static void set_aside(const struct site *s, const char *folder, bool arrives,
 int version_set_aside(const struct version *before, const struct version *after, const char *dir,
                       const char *working_folder, struct err *err)
 {
+    struct needs needs;
+    needs_read(dir, &needs);
     struct site s = {.dir = dir,
                      .working_folder = working_folder,
+                     .needs = &needs,
                      .after = after,
                      .visit = set_aside,
                      .err = err};

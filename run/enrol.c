@@ -85,8 +85,6 @@ static int take_configuration(const struct joining *j, const struct job_worker *
     TRY(fs_read_file(&fs_real, image, WORKER_PACK_BYTES, &bytes, &size, err));
     int rc = configuration_place(bytes, size, j->dir, w, stderr, err);
     free(bytes);
-    if (rc == 0)
-        unlink(image);
     return rc;
 }
 
@@ -111,6 +109,17 @@ static void tell_connections(const struct joining *j, const struct job_spec *spe
         }
 }
 
+/* And the spec is right otherwise. */
+static bool lacks_command(const struct job *job)
+{
+    const char *program = job->spec.worker.program;
+    for (uint32_t i = 0; i < job->problems.count; i++)
+        if (job->problems.item[i].level == PROBLEM_ERROR &&
+            strcmp(job->problems.item[i].path, "worker.program") != 0)
+            return false;
+    return job->problems.errors && program && (!strchr(program, '/') || access(program, R_OK) == 0);
+}
+
 static int load_own(struct joining *j, const struct own_places *o, const char *path,
                     struct err *err)
 {
@@ -122,7 +131,9 @@ static int load_own(struct joining *j, const struct own_places *o, const char *p
         job->spec.encryption = keys->spec.encryption; /* this machine's paths */
         job_resolve_again(job);
     }
-    if (rc == ERR_USAGE && job->problems.count) {
+    if (rc == ERR_USAGE && lacks_command(job) && joining_check_needs(j, job, err) < 0) {
+        rc = err->code;
+    } else if (rc == ERR_USAGE && job->problems.count) {
         problems_print(&job->problems, stderr);
         err_set(err, rc,
                 job->spec.worker.program
@@ -133,6 +144,8 @@ static int load_own(struct joining *j, const struct own_places *o, const char *p
     }
     if (rc == 0)
         rc = take_configuration(j, &job->spec.worker, err);
+    if (rc == 0) /* the folder stays as the token has left it, so the next join may be elsewhere */
+        rc = joining_check_needs(j, job, err);
     if (rc == 0)
         rc = job_store(job, j->dir, "spec.yaml", err);
     if (rc == 0 && job_renewed_variable(job))
@@ -170,6 +183,9 @@ static int own_data(struct joining *j, const struct job *given, struct err *err)
     snprintf(path, sizeof path, "%s/state/script", j->dir);
     if (rc == 0)
         unlink(path); /* the folder has it now, and may be changed there */
+    snprintf(path, sizeof path, "%s/" ENROL_CONFIGURATION_FILE, j->dir);
+    if (rc == 0)
+        unlink(path);
     free(o);
     return rc;
 }

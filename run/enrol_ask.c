@@ -84,6 +84,7 @@ static bool wait_for_turn(struct joining *j, struct link *link, const struct msg
 
 static int unpack(struct joining *j, struct bytes image)
 {
+    TRY(needs_write(&j->needs, j->dir, &j->err));
     TRY(enrol_take_configuration(j->dir, &image, &j->err));
     return j->token.reusable
                ? enrol_unpack_again(j->dir, j->token.site, image, &j->returns, &j->err)
@@ -114,6 +115,9 @@ static void on_message(void *arg, struct link *link, enum msg_type type, void *m
                        const uint8_t *payload, size_t size)
 {
     struct joining *j = arg;
+    const struct msg_notice *notice = msg;
+    if (type == MSG_NOTICE)
+        needs_take(&j->needs, notice->kind, notice->step, notice->text);
     if (type == MSG_FAILED) {
         const struct msg_failed *m = msg;
         bool is_put_off =

@@ -404,6 +404,8 @@ static int follow_spec(struct joining *j, struct err *err)
     struct job job = {0};
     snprintf(path, sizeof path, "%s/spec.yaml", j->dir);
     int rc = job_load(&job, path, NULL, 0, false, err);
+    if (rc == 0 && j->q->node) /* the first node has checked itself */
+        rc = joining_check_needs(j, &job, err);
     if (rc == 0)
         rc = run_check_file_limits(j->q->verb, &job.spec, j->site, err);
     if (rc == 0)

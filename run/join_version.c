@@ -17,7 +17,6 @@
 #define TAKING_FILE "state/version-taking" /* the next one, until its code is in place */
 #define OVERRIDES_FILE "state/overrides"   /* each with its NUL */
 #define EDITS_FILE "state/edits"           /* the same of spec.yaml, at the last change-over */
-#define SCRATCH_DIR "state/version-scratch"
 enum { PATH_BYTES = PATH_MAX + 160, OVERRIDES_MAX = 256, OVERRIDES_BYTES = 1 << 22 };
 
 static const char *path_of(const struct joining *j, const char *name, char out[PATH_BYTES])
@@ -213,7 +212,7 @@ static int load_own(const struct joining *j, struct site *s, const struct versio
         add_override(&o, s->edits + at);
     job_fini(out);
     memset(out, 0, sizeof *out);
-    TRY(version_load(v, path_of(j, SCRATCH_DIR, scratch), o.item, o.count, out, err));
+    TRY(version_load(v, path_of(j, VERSION_SCRATCH_DIR, scratch), o.item, o.count, out, err));
     if (s->edits_bytes)
         version_keep_private(out, &s->own);
     if (s->own.spec.encryption.key) {
@@ -278,7 +277,8 @@ static int find_hidden(const struct joining *j, struct site *s, const struct ver
 {
     char scratch[PATH_BYTES], *keys = NULL;
     size_t size = 0;
-    TRY(version_load(&s->held, path_of(j, SCRATCH_DIR, scratch), NULL, 0, &s->run_before, err));
+    TRY(version_load(&s->held, path_of(j, VERSION_SCRATCH_DIR, scratch), NULL, 0, &s->run_before,
+                     err));
     TRY(version_load(v, scratch, NULL, 0, &s->run_after, err));
     TRY(version_changed_keys(&s->run_before, &s->run_after, &keys, err));
     use_dots(keys);
@@ -434,6 +434,8 @@ int joining_take_version(struct joining *j, struct err *err)
     CHECK(s != NULL);
     if (rc == 0 && is_applied)
         version_keep_copy(j->dir, j->site);
+    if (rc == 0)
+        rc = needs_write(&q.needs, j->dir, &why);
     if (rc == 0)
         rc = install(j, s, &q.answer, &why);
     site_free(s);

@@ -21,7 +21,8 @@ struct version_question {
     void (*check)(const struct joining *j, const struct version *v, bool is_forced,
                   char out[TEXT_LIMIT]);
     struct version answer;
-    uint32_t number; /* of the current version */
+    uint32_t number;    /* of the current version */
+    struct needs needs; /* likewise */
 };
 int version_ask(const struct joining *j, struct version_question *q, struct err *err);
 /* If the site's disk is full, tells the run so, and tries that for up to wait_ms. */

@@ -44,6 +44,9 @@ static void on_message(void *arg, struct link *link, enum msg_type type, void *m
     struct asking *a = arg;
     struct version_question *q = a->q;
     const struct msg_piece *m = msg;
+    const struct msg_notice *notice = msg;
+    if (type == MSG_NOTICE && q)
+        needs_take(&q->needs, notice->kind, notice->step, notice->text);
     if (type != MSG_PIECE || !q || q->answer.image)
         return;
     struct msg_notice verdict = {.kind = VERSION_CHECKED, .step = q->proposed};

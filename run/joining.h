@@ -4,6 +4,7 @@
 
 #include "base/base.h"
 #include "coordinator/coordinator.h"
+#include "jobs/jobs.h"
 #include "net/net.h"
 #include "run/join.h"
 #include "run/join_nodes.h"
@@ -42,6 +43,7 @@ struct joining {
     struct link *idle_link; /* it is open, and no question is under way */
     char waits_for[TEXT_LIMIT];
     char job_name[128];
+    struct needs needs;                  /* as they come before the answer */
     bool own_loop, torchrun, has_script; /* of the run's spec */
     struct err err;
     /* the agent */
@@ -76,6 +78,10 @@ int joining_enrol(struct joining *j, struct err *err);
 int joining_check_folder(const struct joining *j, struct err *err);
 /* Writes what differs on this machine into the run's spec; refuses a spec that is not the run's. */
 int joining_take_spec(struct joining *j, struct err *err);
+
+/* ---- join_needs.c ---- */
+/* ERR_NOT_FOUND: it has printed what this machine lacks, with the problems of `own`. */
+int joining_check_needs(const struct joining *j, const struct job *own, struct err *err);
 
 /* ---- join_failure.c ---- */
 int joining_tell_failure(const struct joining *j); /* returns the exit code */

@@ -9,7 +9,6 @@ from __future__ import annotations
 import ast
 import contextlib
 import importlib.metadata
-import importlib.util
 import platform
 import shlex
 import sys
@@ -17,7 +16,7 @@ from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Literal, NamedTuple
 
-from . import library, versions
+from . import library, needed_modules, versions
 
 
 class Finding(NamedTuple):
@@ -51,49 +50,26 @@ def check_torch(gpus: str) -> Finding:
     return Finding("ok", "PyTorch", version)
 
 
-def _may_change_path(source: str) -> bool:
-    return any(word in source for word in ("sys.path", "sys.modules", "addsitedir"))
-
-
-def certain_imports(tree: ast.Module, folder: Path) -> Iterator[str]:
-    """The packages that the script imports without a condition, while its search path is known."""
-    for node in tree.body:
-        if isinstance(node, ast.Import):
-            modules = [alias.name for alias in node.names]
-        elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
-            modules = [node.module]
-        elif _may_change_path(ast.unparse(node)):
-            return
-        else:
-            continue
-        for name in (module.partition(".")[0] for module in modules):
-            yield name
-            if any(own.is_file() and _may_change_path(own.read_text(errors="replace"))
-                   for own in (folder / f"{name}.py", folder / name / "__init__.py")):
-                return
-
-
 def check_imports(script: Path) -> Finding:
+    survey = needed_modules.Survey([str(script.parent)])
     try:
-        tree = ast.parse(script.read_bytes(), str(script))
+        survey.read(str(script))
     except OSError:
         return Finding("warning", "imports", f"not checked without {script}",
                        "copy the script there, and repeat this command")
     except (SyntaxError, ValueError) as why:
         return Finding("missing", "imports", f"this Python cannot read the script: {why}",
                        "correct the script, or use the Python that it was written for")
-    names = list(dict.fromkeys(certain_imports(tree, script.parent)))
-    absent = [name for name in names
-              if name not in sys.modules and importlib.util.find_spec(name) is None]
-    if absent:      # the name of a module need not be that of its package
+    if absent := survey.absent():      # the name of a module need not be that of its package
         return Finding("missing", "imports", f"no module {', '.join(absent)}",
                        f"{shlex.quote(sys.executable)} -m pip install PACKAGE")
-    return Finding("ok", "imports", ", ".join(names) or "none at the top of the script")
+    return Finding("ok", "imports", ", ".join(survey.packages) or "none at the top of the script")
 
 
-def _trainer_packages(tree: ast.Module, folder: Path) -> list[str]:
+def _trainer_packages(tree: ast.Module) -> list[str]:
     """The packages whose trainer the script probably uses. Lightning's models may be any."""
-    imported = set(certain_imports(tree, folder))
+    imported = {name.partition(".")[0] for node in tree.body
+                for name in needed_modules.named_modules(node)}
     if found := imported & {"lightning", "pytorch_lightning"}:
         return sorted(found)
     return ["trl", "transformers"] if "trl" in imported else list(imported & {"transformers"})
@@ -108,7 +84,7 @@ def check_lending(script: Path, trust: Collection[str]) -> Iterator[Finding]:
     called = {ast.unparse(node.func).rpartition(".")[2] for node in ast.walk(tree)
               if isinstance(node, ast.Call)}
     trainers = {name for name in called if name.endswith("Trainer")}
-    for package in _trainer_packages(tree, script.parent):
+    for package in _trainer_packages(tree):
         if package in trust or (package == "trl" and trainers & {*trust}):
             continue
         with contextlib.suppress(importlib.metadata.PackageNotFoundError):

@@ -88,6 +88,14 @@ def test_a_folder_or_module_of_another_site_is_named(workspace, forked, line, pa
     assert "Copy it to each site, or name it in worker.inputs" in said
 
 
+def test_a_model_folder_of_another_site_is_named_although_the_error_blames_the_network(
+        workspace, forked):
+    world = world_of(workspace, "import sys, transformers\n"
+                     "transformers.AutoConfig.from_pretrained(sys.argv[2])", "--model", "mybase")
+    write(world.site("a"), {"mybase/config.json": '{"model_type": "gpt2"}'})
+    assert "looked in vain for mybase, which site a has" in world.failed(HF_HUB_OFFLINE="1")
+
+
 def test_a_race_inside_the_folder_gets_a_restart(workspace, forked):
     world = world_of(workspace, GROUP + """
 if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
