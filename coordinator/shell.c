@@ -531,6 +531,7 @@ void shell_tick(void *arg)
     shell_mirror(s);
     shell_tell_saved(s, false);
     shell_sample(s);
+    shell_note_presence(s, false);
     if (core_phase(s->core) != CORE_RECOVERING)
         restarts_back(s->restarts, "coordinator", loop_now_ms(s->loop));
     if (core_phase(s->core) != CORE_RECOVERING && s->ended.who)

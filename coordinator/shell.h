@@ -339,6 +339,14 @@ struct shell {
         char text[WAITS_FOR_BYTES];
     } waits_for[SITES_LIMIT]; /* see NOTICE_WAITS_FOR */
     struct alarms alarms;
+    struct presence {
+        uint64_t at_ms;
+        struct site_presence {
+            bool is_there, has_told;
+            uint32_t start;     /* of the ranks that have last told the time of a step */
+            uint64_t silent_ms; /* since then */
+        } site[SITES_LIMIT];
+    } presence;
     char last_wait[TEXT_LIMIT], last_death[TEXT_LIMIT]; /* the newest events, for `status` */
     char error[TEXT_LIMIT];
     int error_code; /* enum err_code of it */
@@ -542,6 +550,9 @@ bool shell_has_committed(const struct shell *s); /* a round, in this start */
 void shell_wan_heard(struct shell *s, struct process_id who, uint64_t sent_bytes);
 /* shell_needs.c: before the answer that brings the site a version */
 int shell_send_needs(const struct shell *s, struct link *link, struct err *err);
+/* shell_site_time.c */
+void shell_note_presence(struct shell *s, bool is_due);
+void shell_note_steps(struct shell *s, struct process_id who, const struct msg_times *m);
 
 void shell_sample(struct shell *s); /* for rates; on every tick */
 /* connected ranks; shards it should have, and those connected */

@@ -264,6 +264,7 @@ static void cut_lines_after(struct shell *s, uint64_t step)
 void shell_metrics_go_back(struct shell *s, uint64_t step)
 {
     shell_forget_skips(s, step);
+    site_time_go_back(s->run.path, step);
     cut_lines_after(s, step);
 }
 
@@ -387,6 +388,7 @@ static void take_own_times(struct shell *s, struct process_id who, const struct 
         s->job.spec.torchrun ? (unsigned)__builtin_popcountll(view_working_lanes(v)) : ranks_of(v);
     for (unsigned i = 0; i < m->count; i++)
         times_take(&s->metrics->times, &s->job.spec, who.site, ranks, &m->step[i]);
+    shell_note_steps(s, who, m);
 }
 
 /* ---- all runs ---- */

@@ -576,6 +576,7 @@ void shell_report(struct shell *s, const char *status)
     if (topology_is_due(s, running))
         write_topology(s);
     shell_people_leave_status(s, running);
+    shell_note_presence(s, !running);
     fill(s, status);
     if (s->core && isfinite(s->report->values.train_loss))
         shell_tell_partial_loss(s, !running);

@@ -129,7 +129,7 @@ function scriptShares() {
     ['inside', 'Sums inside a site', 'with the wait for the site\u2019s slowest rank', SPLIT.sums],
     ['checkpoint', 'Seals', 'copies of the state for a restart', SPLIT.seals],
     ['between', ALONE ? 'Commit' : 'Link', ALONE ? 'the coordinator records the step' : 'encoding, sending, adding and fetching', SPLIT.link],
-    ...Object.entries(SPLIT.waiting_for || {}).map(([site, v]) => ['between', `Waiting for ${site}`, 'this site came last to an exchange', v]),
+    ...Object.entries(SPLIT.waiting_for || {}).map(([site, v]) => ['waiting', `Waiting for ${site}`, 'this site came last to an exchange', v]),
   ].filter((row) => is(row[3]));
   const total = rows.reduce((sum, row) => sum + row[3], 0);
   return h('div', { class: 'card' }, h('div', { class: 'chart-head' }, h('h3', {}, `On average ${span(total)} a step`)),
@@ -137,6 +137,15 @@ function scriptShares() {
       rows.map(([key, , , v]) => h('i', { style: `background:${colour(key)};flex:${Math.max(v / total, 0.0005)}` }))),
     table(['Part', right('Mean'), right('Share')], rows.map(([key, name, what, v]) => [
       [swatch(key), name, h('div', { class: 'what' }, what)], span(v), percent(v / total, 1)]), 'Parts of a step'));
+}
+
+function siteTimes() {
+  const rows = Object.entries(R.site_time || {});
+  if (!rows.length) return null;
+  return h('div', { class: 'card' }, h('div', { class: 'chart-head' }, h('h3', {}, 'Steps that count')),
+    h('p', { class: 'soft' }, 'The rest of a site\u2019s time went into starts, waits for absent sites, and steps that were repeated or abandoned.'),
+    table(['Site', right('Was there'), right('In such steps'), right('Share')], rows.map(([site, t]) => [
+      site, span(t.seconds), span(t.counted_seconds), percent(t.counted_share, 0)]), 'Time of each site'));
 }
 
 function time() {
@@ -197,7 +206,7 @@ function time() {
   if (is(D.plan_step_seconds)) words.push(`The plan predicted ${span(D.plan_step_seconds)} a step.`);
   if (!SPLIT && wait > 0.4 && world.sites.length > 1) words.push('More than 40 % of the time is spent between the sites: a larger batch, fewer bytes or a faster link would help most.');
   return section('Where the time goes', words.length ? h('p', { class: 'lede' }, words.join(' ')) : null,
-    h('div', { class: 'stack' }, h('div', { class: 'grid' }, area, share), speed));
+    h('div', { class: 'stack' }, h('div', { class: 'grid' }, area, share), siteTimes(), speed));
 }
 
 /* ---- topology ---- */

@@ -405,6 +405,7 @@ int report_write_whole(const char *run_dir, json_t *all, struct err *err)
     add_stopped_by(run_dir, all);
     add_from(run_dir, all);
     report_add_stores(run_dir, all);
+    report_add_site_time(run_dir, all);
     char path[700], *dump = all ? json_dumps(all, JSON_INDENT(2) | JSON_REAL_PRECISION(17)) : NULL,
                     *text = NULL;
     size_t size = 0;

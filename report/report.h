@@ -66,6 +66,17 @@ struct report { /* plain values; whoever fills them owns what they point to */
 const char *time_split_json(const struct time_split *t, const struct report *r,
                             char out[TIME_SPLIT_BYTES]);
 
+/* ---- site_time.c: for `site_time` of the report. A failed write only loses these figures. ---- */
+struct timed_step {
+    uint64_t step;
+    float seconds;
+};
+void site_time_add_presence(const char *run_dir, const char *site, double seconds);
+/* They replace the site's steps from the first one on. start: of the ranks that have made them. */
+void site_time_add_steps(const char *run_dir, const char *site, uint32_t start,
+                         const struct timed_step *steps, unsigned count);
+void site_time_go_back(const char *run_dir, uint64_t step); /* later steps no longer count */
+
 /* Beside a report: a JSON object whose members are added to the lineage of report and card. */
 #define REPORT_LINEAGE_FILE "lineage.json"
 #define REPORT_RECOVERY_DIR "recovery" /* the second run, in the folder of the first */
@@ -177,7 +188,8 @@ bool report_failed_in_export(const char *run_dir);
 int report_exported(const char *run_dir, struct err *err);
 
 uint64_t report_checkpoint_step(const char *run_dir); /* 0: the report names none */
-/* Writes the report of a run that is over again, with what its stores have now. */
+/* Writes the report of a run that is over again, with what its stores have now, and with the
+ * time of the machines that were released since. */
 void report_refresh(const char *run_dir);
 
 /* ---- stores.c: what the stores of checkpoint.to have ---- */

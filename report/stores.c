@@ -214,7 +214,7 @@ void report_refresh(const char *run_dir)
     const char *by = json_string_value(json_object_get(all, "stopped_by"));
     const bool is_renamed = by && rundir_stop_asked(run_dir, who) && strcmp(by, who) != 0;
     complete_if_uploaded(run_dir, all);
-    if (!is_renamed && !store_status_read(run_dir, 0, &any))
+    if (!report_add_site_time(run_dir, all) && !is_renamed && !store_status_read(run_dir, 0, &any))
         json_decref(all);
     else if (all && report_write_whole(run_dir, all, &none) == 0)
         (void)page_write(run_dir, &none);

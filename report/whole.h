@@ -10,6 +10,7 @@
 /* Takes `all`. */
 int report_write_whole(const char *run_dir, json_t *all, struct err *err);
 void report_add_stores(const char *run_dir, json_t *all);
+bool report_add_site_time(const char *run_dir, json_t *all); /* true: it has changed */
 /* As report_training_status(). NULL: the report has none. */
 const char *report_status_of_training(const json_t *all);
 /* amend.c: the same for a run that is over. Its HTML report, if it has one, follows. */

@@ -575,7 +575,7 @@ void live_summary(const char *run_dir, FILE *out)
     print_number(out, "discarded", number(r, "discarded_steps"),
                  "%.0f local steps of the open round; a resume repeats them");
     print_number(out, "samples/s", number(r, "samples_per_second"), "%.0f");
-    print_number(out, "duration in s", number(r, "wall_seconds"), "%.1f");
+    live_print_times(out, r);
     print_number(out, "train loss", number(final, "train_loss"), "%.4f");
     print_evaluation(out, "eval loss", run_dir, final, "eval_loss");
     print_evaluation(out, "eval accuracy", run_dir, final, "eval_accuracy");

@@ -18,4 +18,8 @@ uint64_t live_heard_ms(const struct live *l);     /* when the coordinator answer
 void live_clear(struct live *l);                  /* so that another line may be printed */
 void live_note(struct live *l, const char *text); /* a line of its own, above the live line */
 
+/* live_times.c: lines of the summary. */
+struct json_t;
+void live_print_times(FILE *out, const struct json_t *report);
+
 #endif

@@ -39,6 +39,8 @@ LATER += $(patsubst %,tests/loop/test_%.py,lightning takeover hub own_coordinato
 LATER += $(patsubst %,tests/simgpu/test_%.py,adapter_% exchanges merge_runs own_runs \
     rehearse_gpu site_sums state_on_gpu step_counts titan_runs world_%) \
     tests/spare/test_spare_pytorch.py tests/spare/test_spare_guards.py
+# What a joining machine lacks, and the time of each site.
+LATER += tests/world/test_join_needs.py tests/world/test_site_time.py
 # The test cluster's own tests, and `viaduct apply` on it. `make check-release` runs them too.
 LATER += tests/cluster/test_rig.py tests/cluster/test_apply.py
 # These start or install large programs: servers, compilers, linters and a browser.

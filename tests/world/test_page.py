@@ -79,6 +79,10 @@ def test_an_open_page_follows_the_run(workspace, chromium):
     assert "100 % step 20 of 20" in seen["lead"] and not chromium.complaints
     assert not re.search("(?i)ledger|shard", seen["all"] + chromium.value(
         "document.getElementById('page').innerHTML") + world.terminal().rpartition("world: ")[2])
+    assert re.search(r"Steps that count(.|\n)*\na\s.* %\nb\s.* %", seen["all"])
+    colours = chromium.value("[...document.querySelectorAll('.bar i')].map("
+                             "(x) => getComputedStyle(x).backgroundColor)")
+    assert "Waiting for b" in seen["all"] and len({*colours[:3]}) == 3
     assert not chromium.value(page.EMPTY)
     for dark, width in (False, 1200), (True, 390):
         chromium.open(path, dark=dark, width=width)
