@@ -109,11 +109,7 @@ static void print_resume(const struct supervisor *s, int code)
         return;
     }
     fprintf(stderr, "%s", failed && !rundirs_diverged(s->dir_name) ? "after you fix this, " : "");
-    rundirs_print_resume(s->dir_name, stderr);
-    if (failed && s->job.spec.own_loop && !rundirs_diverged(s->dir_name) &&
-        !rundirs_lacks_only_export(s->dir_name))
-        fprintf(stderr, "  that command reads the run's copy of the spec; if you correct your own "
-                        "spec, name that file instead\n");
+    (failed ? rundirs_print_resume_after_fix : rundirs_print_resume)(s->dir_name, stderr);
 }
 
 /* The report of a refused resume says "failed", but the earlier report will replace it. */

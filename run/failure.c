@@ -4,6 +4,7 @@
 #include <sys/resource.h>
 
 #include "base/base.h"
+#include "run/own_spec.h"
 #include "run/run.h"
 
 #define OPEN_FILES_FEW 128 /* a script needs some too */
@@ -27,6 +28,7 @@ int job_load_or_print(struct job *job, const char *verb, const char *file,
         err_print(verb, &err);
     if (rc == 0)
         job_warn_of_secrets(job, verb, overrides, override_count);
+    own_spec_warn(verb, file);
     return rc;
 }
 

@@ -11,6 +11,7 @@
 #include "base/service.h"
 #include "report/report.h"
 #include "run/managed.h"
+#include "run/own_spec.h"
 #include "run/rundirs.h"
 #include "slurm/slurm.h"
 #include "coordinator/coordinator.h"
@@ -75,7 +76,8 @@ static void own_name(char out[PATH_MAX])
         snprintf(out, PATH_MAX, "viaduct");
 }
 
-void rundirs_resume_command(const char *dir, char *out, size_t size)
+/* prefers_own: the user's file of the spec. Returns whether the command names that file. */
+static bool make_command(const char *dir, bool prefers_own, char *out, size_t size)
 {
     char path[PATH_MAX + 64], word[2 * PATH_MAX], spec[2 * PATH_MAX + 64], own[PATH_MAX],
         program[2 * PATH_MAX], before[256] = "", after[PATH_MAX] = "";
@@ -91,14 +93,22 @@ void rundirs_resume_command(const char *dir, char *out, size_t size)
     if (f)
         fclose(f);
     if (whole)
-        return;
+        return false;
+    const bool is_own = prefers_own && own_spec_words(dir, spec, sizeof spec);
     snprintf(path, sizeof path, "%s/spec.yaml", dir);
-    shell_quote(spec, sizeof spec, path);
+    if (!is_own)
+        shell_quote(spec, sizeof spec, path);
     shell_quote(word, sizeof word, dir);
     own_name(own);
     shell_quote(program, sizeof program, own);
     snprintf(out, size, "%s%s%s run %s --resume --dir %s%s%s", before, *before ? " " : "", program,
              spec, word, *after ? " " : "", after);
+    return is_own;
+}
+
+void rundirs_resume_command(const char *dir, char *out, size_t size)
+{
+    make_command(dir, false, out, size);
 }
 
 int rundirs_keep_command(const char *dir, const char *before, int argc, char **argv,
@@ -250,11 +260,10 @@ static bool ends_with_nan(const char *dir, uint64_t *step)
     return has_copy ? has_nan : strstr(warning, "weights_not_finite") != NULL;
 }
 
-bool rundirs_advise_resume(const char *dir, char *out, size_t size)
+static bool add_way_back(const char *dir, char *out, size_t size)
 {
     char from[24] = "STEP";
     uint64_t step;
-    rundirs_resume_command(dir, out, size);
     if (rundirs_has_joined(dir) || !ends_with_nan(dir, &step))
         return false;
     if (step)
@@ -262,6 +271,12 @@ bool rundirs_advise_resume(const char *dir, char *out, size_t size)
     const size_t n = strlen(out);
     snprintf(out + n, size - n, "%s --from %s", strstr(out, " --resume") ? "" : " --resume", from);
     return true;
+}
+
+bool rundirs_advise_resume(const char *dir, char *out, size_t size)
+{
+    rundirs_resume_command(dir, out, size);
+    return add_way_back(dir, out, size);
 }
 
 bool rundirs_lacks_only_export(const char *dir)
@@ -283,7 +298,7 @@ static void print_export(const char *dir, FILE *out)
             program, word);
 }
 
-void rundirs_print_resume(const char *dir, FILE *out)
+static void print_resume(const char *dir, bool needs_fix, FILE *out)
 {
     if (rundirs_diverged(dir)) {
         print_anew(dir, out);
@@ -300,8 +315,12 @@ void rundirs_print_resume(const char *dir, FILE *out)
     char command[RESUME_COMMAND_BYTES];
     struct err err = ERR_INIT;
     struct ckpt_found found;
-    const bool goes_back = rundirs_advise_resume(dir, command, sizeof command);
+    const bool names_own = make_command(dir, needs_fix, command, sizeof command);
+    const bool goes_back = add_way_back(dir, command, sizeof command);
     fprintf(out, "resume with: %s\n", command);
+    if (needs_fix && !names_own)
+        fprintf(out, "  that command reads the run's copy of the spec; if you correct your own "
+                     "spec, name that file instead\n");
     if (goes_back) {
         fprintf(out,
                 "  the newest checkpoint has NaN, so remove the cause and go back to a step "
@@ -334,4 +353,14 @@ void rundirs_print_resume(const char *dir, FILE *out)
         fprintf(out, "  it cannot start yet: %s\n", err.text);
     if (rc == 0)
         rundirs_print_repeated(dir, found.site, steps, out);
+}
+
+void rundirs_print_resume(const char *dir, FILE *out)
+{
+    print_resume(dir, false, out);
+}
+
+void rundirs_print_resume_after_fix(const char *dir, FILE *out)
+{
+    print_resume(dir, true, out);
 }

@@ -172,6 +172,9 @@ bool rundirs_diverged(const char *dir);
 /* The command that goes on with DIR, and below it where that begins: one line each. How to start
  * anew when it diverged. */
 void rundirs_print_resume(const char *dir, FILE *out);
+/* The same for the terminal of a run that has just failed. The fix may be in the user's spec, so
+ * the command names that file if it can. */
+void rundirs_print_resume_after_fix(const char *dir, FILE *out);
 /* Whether `viaduct export` can complete this failed run. */
 bool rundirs_lacks_only_export(const char *dir);
 /* The steps that a site had trained beyond the checkpoint of a stop, if that is of `step`.

@@ -20,6 +20,7 @@
 #include "run/mpi_world.h"
 #include "run/origin.h"
 #include "run/orphans.h"
+#include "run/own_spec.h"
 #include "run/slurm_notes.h"
 #include "run/supervisor.h"
 #include "run/takeover.h"
@@ -300,6 +301,7 @@ static int prepare(struct supervisor *s, const struct run_request *q, int *code,
     job_worker_of(&s->job.spec, &s->script);
     check_registry(&s->job.spec);
     TRY(keep_words(s, q, err));
+    TRY(own_spec_keep(s->dir.run.path, s->version.follows_pause ? NULL : q, err));
     TRY(slurm_run_open(&s->job.spec, slurm_first_site(&s->job.spec), &s->dir.run, &s->slurm, err));
     if (s->slurm && s->follows_run)
         slurm_run_submitted_for(s->slurm, s->recovery->first);
