@@ -66,7 +66,8 @@ def test_a_site_leaves_and_returns(workspace, kind):
         assert [each.wait() for each in joins] == [0, 0]
         world.check(1e-6)
     assert world.kinds() - {"few_copies"} == {"smaller_world", "batch_kept", "restarted",
-                                              "site_waits", "other_world"}
+                                              "site_waits"}
+    assert "may change" not in world.terminal()
 
 
 @pytest.mark.full

@@ -197,8 +197,12 @@ class Parent:
                 self._notice(kind, text)
             threading.Event().wait()    # run() ends the program, and then this process
 
+    def _is_batch_known(self) -> bool:
+        return any(self._progress.batch())
+
     def _smaller_world(self, start: Start) -> str:
-        return verdicts.smaller_world(start, self._settings["sites"], self._settings["ranks"])
+        return verdicts.smaller_world(start, self._settings["sites"], self._settings["ranks"],
+                                      self._is_batch_known())
 
     def _announce(self, start: Start, restored: Restored | None, label: dict[str, Any]) -> None:
         copy_step, path = (restored.step, restored.path) if restored else (None, "")
@@ -209,9 +213,9 @@ class Parent:
             return
         if text := self._smaller_world(start):
             self._notice("smaller_world", text)
-        elif copy_step and label["members"] and (text := verdicts.other_world(
-                sum(ranks for _, ranks in label["members"]),
-                sum(site.ranks for site in start.sites))):
+        elif copy_step and label["members"] and not self._is_batch_known() and (
+                text := verdicts.other_world(sum(ranks for _, ranks in label["members"]),
+                                             sum(site.ranks for site in start.sites))):
             self._notice("other_world", text)
         if repeated := verdicts.repeated(start.before, copy_step, self._link.generation > 1, path):
             self._notice("restarted", repeated.text)

@@ -25,6 +25,7 @@ _ASKING = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 _TRACEBACK = "Traceback (most recent call last)"
 _RANK = re.compile(r"^\[rank\d+\]: ?", re.MULTILINE)
 _WORDS_MAX = 2000   # the link masks secrets, and then cuts further
+_MAY_CHANGE = ", which may change its batch and its learning rate"
 _LAST_LINES = 40
 _SHOWN_CHARS = 400
 _LOST_PEER = re.compile(r"WorldLost|Connection closed by peer|gloo.*(reset by peer|Broken pipe)"
@@ -112,7 +113,7 @@ def repeated(before: Past, copy_step: int | None, is_resumed: bool = False,
               else f"from {path}{', ' * bool(path)}its save of step {copy_step}")
     if not before.starts:   # as on new machines
         return Repeated(0, None, f"the run is resumed, and the program starts {origin}; no site "
-                                 "knows of an earlier start. Viaduct did not count the samples")
+                                 "knows of an earlier start")
     if made > 0:
         seconds = duration_s * steps / made
         cost = (f"it repeats {steps} step{'s' * (steps != 1)}, about {seconds:.0f} s" if steps
@@ -120,25 +121,29 @@ def repeated(before: Past, copy_step: int | None, is_resumed: bool = False,
     else:
         seconds = None
         cost = f"its last start ran for {duration_s:.0f} s, in which no optimizer step was seen"
-    return Repeated(steps, seconds, f"start {before.starts + 1}: the program starts {origin}; "
-                                    f"{cost}. Viaduct did not count the samples")
+    return Repeated(steps, seconds,
+                    f"start {before.starts + 1}: the program starts {origin}; {cost}")
 
 
-def smaller_world(start: Start, names: Sequence[str], ranks: Sequence[int]) -> str:
-    """A notice, or nothing. names, ranks: of the sites of the spec."""
+def smaller_world(start: Start, names: Sequence[str], ranks: Sequence[int],
+                  is_batch_known: bool = False) -> str:
+    """A notice, or nothing. names, ranks: of the sites of the spec.
+
+    is_batch_known: the program's loop will report what has become of its batch (saving/batches.py).
+    """
     there = {site.number for site in start.sites}
     away = [name for number, name in enumerate(names) if ranks[number] and number not in there]
     if not away:
         return ""
     return (f"the program starts without site {', '.join(away)}: WORLD_SIZE is "
-            f"{sum(site.ranks for site in start.sites)} instead of {sum(ranks)}, which may change "
-            "its batch and its learning rate. A site that returns enters at the next save")
+            f"{sum(site.ranks for site in start.sites)} instead of {sum(ranks)}"
+            f"{_MAY_CHANGE * (not is_batch_known)}. A site that returns enters at the next save")
 
 
 def other_world(saved_size: int, size: int) -> str:
     """A notice, or nothing."""
-    return (f"the program has saved with WORLD_SIZE {saved_size}, and resumes with {size}, which "
-            "may change its batch and its learning rate") * (saved_size != size)
+    return (f"the program has saved with WORLD_SIZE {saved_size}, and resumes with {size}"
+            f"{_MAY_CHANGE}") * (saved_size != size)
 
 
 def cut_short(states: Sequence[State]) -> str:
