@@ -225,7 +225,7 @@ static int show_version(void *arg, const struct registry_version *v, const char 
         printf("  input       %lld x %lld x %lld, %lld classes\n", (long long)v->channels,
                (long long)v->height, (long long)v->width, (long long)v->classes);
     printf("  sha256      %s\n  run         %s\n  "
-           "job         %s, step %lld\n  commit      %s\n",
+           "job         %s, step %lld\n  commit      %s (of Viaduct)\n",
            v->sha256, v->run, v->job, (long long)v->step, *v->commit ? v->commit : "-");
     snprintf(parent, sizeof parent, "%lld", (long long)v->parent);
     printf("  spec        %s\n  data        %s\n  weights     %s trained, %s exported\n  parent    "

@@ -383,6 +383,8 @@ static void on_core_event(struct shell *s, const struct core_action *a)
         snprintf(cause, sizeof cause, "%s", a->u.event.text);
         restarts_died(s->restarts, who, history_steps(&s->history, a->u.event.step),
                       patterns_mask_text(s->log.mask, cause), loop_now_ms(s->loop));
+        if (s->job.spec.torchrun && id.role == ROLE_WORKER)
+            restarts_until_step(s->restarts);
         shell_report_soon(s);
     }
 }

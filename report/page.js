@@ -330,7 +330,7 @@ function events() {
   if (restarts.length) {
     const rows = restarts.map((r) => [h('span', { class: 'keep' }, r.who), grouped(r.at_step), r.cause,
       grouped(r.lost_steps || 0) + (r.lost_seconds ? ` (about ${span(r.lost_seconds)})` : ''),
-      is(r.seconds) ? span(r.seconds) : 'not yet']);
+      is(r.seconds) ? span(r.seconds) : is(r.died_at) ? 'no step since' : 'not yet']);
     out.push(h('div', { class: 'card' }, h('div', { class: 'chart-head' }, h('h3', {}, plural(anyRestart, 'restart'))), table([keep('Who'), right('At step'),
       wide('Cause'), right('Steps lost'), right('Back after')], rows, 'Restarts', 'scroll rows tall'),
       TORCHRUN ? null : small('\u201cBack after\u201d is the time until the process was connected again, not a pause of the run.'),
@@ -465,7 +465,7 @@ function lineage() {
   if (Array.isArray(l.merged_from)) fact('Average of', l.merged_from.map((x) => `step ${x.step} of job ${x.job}`).join(', '));
   fact('Spec sha256', l.spec_sha256);
   fact('Training data sha256', l.data_sha256);
-  fact('Commit', l.commit);
+  fact('Commit of Viaduct', l.commit);
   for (const [name, version] of Object.entries(l.versions || {})) fact(`Version of ${name}`, version);
   return facts.length ? section('Lineage', h('div', { class: 'card' }, h('dl', { class: 'facts' }, facts))) : null;
 }

@@ -8,6 +8,7 @@
 #include <string.h>
 
 #include "base/base.h"
+#include "base/output.h"
 #include "report/whole.h"
 
 #ifdef VIADUCT_COMMIT
@@ -42,6 +43,7 @@ static json_t *text_or_null(const char *s)
 
 /* ---- restarts ---- */
 #define OPEN_MAX 256
+#define DIED_AT "died_at" /* seconds since 1970, because another coordinator may see the step */
 
 struct restarts {
     json_t *list, *notices;
@@ -191,6 +193,12 @@ void restarts_died(struct restarts *b, const char *who, uint64_t at_step, const 
     b->open[b->open_count++].since_ms = now_ms;
 }
 
+void restarts_until_step(struct restarts *b)
+{
+    json_object_set_new(json_array_get(b->list, json_array_size(b->list) - 1), DIED_AT,
+                        json_real((double)output_now_ms() / 1e3));
+}
+
 void restarts_back(struct restarts *b, const char *who, uint64_t now_ms)
 {
     for (unsigned i = 0; i < b->open_count;) {
@@ -199,8 +207,10 @@ void restarts_back(struct restarts *b, const char *who, uint64_t now_ms)
             i++;
             continue;
         }
-        json_object_set_new(b->open[i].entry, "seconds",
-                            json_real((double)(now_ms - b->open[i].since_ms) / 1e3));
+        if (json_is_null(json_object_get(b->open[i].entry, "seconds")) &&
+            !json_object_get(b->open[i].entry, DIED_AT))
+            json_object_set_new(b->open[i].entry, "seconds",
+                                json_real((double)(now_ms - b->open[i].since_ms) / 1e3));
         b->open[i] = b->open[--b->open_count];
     }
 }
@@ -238,6 +248,14 @@ void restarts_were_at(struct restarts *b, uint64_t step)
 
 void restarts_train_again(struct restarts *b, uint64_t now_ms)
 {
+    for (size_t i = 0; i < json_array_size(b->list); i++) {
+        json_t *e = json_array_get(b->list, i);
+        const json_t *died = json_object_get(e, DIED_AT);
+        const double seconds = (double)output_now_ms() / 1e3 - json_number_value(died);
+        if (died)
+            json_object_set_new(e, "seconds", json_real(fmax(round(seconds * 1e3) / 1e3, 0)));
+        json_object_del(e, DIED_AT);
+    }
     set_newest(b, "seconds", json_real((double)(now_ms - b->died_ms) / 1e3));
 }
 

@@ -114,6 +114,7 @@ void restarts_lost(struct restarts *b, uint64_t steps);
 void restarts_lost_seconds(struct restarts *b, double seconds); /* which those steps took */
 /* An unchanged program's last step is known after its death. It is back when it trains. */
 void restarts_were_at(struct restarts *b, uint64_t step);
+void restarts_until_step(struct restarts *b); /* only restarts_train_again times the newest entry */
 void restarts_train_again(struct restarts *b, uint64_t now_ms);
 
 uint64_t report_restart_count(const void *report_json); /* a json_t; with omitted ones */

@@ -136,6 +136,8 @@ def test_each_kind_of_death_restarts_all_ranks_and_leaves_no_orphan(workspace):
     assert (restarts[0]["who"], restarts[0]["lost_steps"]) == ("worker b/0", 3)
     assert restarts[0]["at_step"] == 3
     assert "signal 9" in restarts[0]["cause"] and restarts[0]["lost_seconds"] > 0
+    assert all(each["seconds"] > 0 and "died_at" not in each
+               for each in restarts if "worker" in each["who"])
     assert [each["who"] for each in restarts if "worker" in each["who"]] == ["worker b/0",
                                                                              "worker a/0"]
     page = (world.dir / "report.html").read_text()

@@ -137,6 +137,38 @@ static void results_are_merged(void **state)
     json_decref(j);
 }
 
+static json_t *restart_after(const struct restarts *b)
+{
+    struct err e = ERR_INIT;
+    struct report r = bare("running");
+    assert_ok(report_write(dir, &r, b, &e));
+    json_t *all = read_file("report.json");
+    json_t *entry = json_incref(json_array_get(at(all, "restarts", NULL), 0));
+    json_decref(all);
+    return entry;
+}
+
+static void a_program_is_back_at_its_next_step_also_after_an_apply(void **state)
+{
+    (void)state;
+    struct restarts *b = restarts_open(dir, false);
+    restarts_died(b, "worker a/0", 7, "killed by signal 9", 1000);
+    restarts_until_step(b);
+    restarts_back(b, "worker a/0", 2000);
+    json_t *entry = restart_after(b);
+    assert_true(json_is_null(json_object_get(entry, "seconds")));
+    json_decref(entry);
+    restarts_close(b);
+    nanosleep(&(struct timespec){.tv_nsec = 30000000}, NULL);
+    b = restarts_open(dir, true);
+    restarts_train_again(b, 5);
+    entry = restart_after(b);
+    assert_true(json_number_value(json_object_get(entry, "seconds")) > 0.02);
+    assert_null(json_object_get(entry, "died_at"));
+    json_decref(entry);
+    restarts_close(b);
+}
+
 static void restarts_outlive_a_process(void **state)
 {
     struct err e = ERR_INIT;
@@ -480,6 +512,8 @@ int main(void)
         cmocka_unit_test_setup_teardown(separate_failures_count_apart, set_up, tear_down),
         cmocka_unit_test_setup_teardown(results_are_merged, set_up, tear_down),
         cmocka_unit_test_setup_teardown(restarts_outlive_a_process, set_up, tear_down),
+        cmocka_unit_test_setup_teardown(a_program_is_back_at_its_next_step_also_after_an_apply,
+                                        set_up, tear_down),
         cmocka_unit_test_setup_teardown(the_rate_covers_all_starts, set_up, tear_down),
         cmocka_unit_test_setup_teardown(a_death_that_ends_the_run_has_lost_steps, set_up,
                                         tear_down),
