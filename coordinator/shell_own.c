@@ -165,7 +165,7 @@ void shell_tell_cause(struct shell *s, const struct core_action *a, const char *
         snprintf(s->last_wait, sizeof s->last_wait, "%s", a->u.event.text);
     if (!a->u.event.died)
         return;
-    snprintf(m.text, sizeof m.text, "%.100s died after step %llu: %.450s", who,
+    snprintf(m.text, sizeof m.text, "%.100s died after step %llu or later: %.450s", who,
              (unsigned long long)m.step, a->u.event.text);
     snprintf(s->last_death, sizeof s->last_death, "%s", m.text);
     tell_visitors(s, 1U << a->u.event.who.site, &m);

@@ -41,7 +41,8 @@ static bool event_line(json_t *event, char *out, size_t size)
     else if (!event_is_warning(kind))
         return false;
     else if (strcmp(kind, "dead") == 0)
-        snprintf(out, size, "warning: %s died after step %lld: %s", who, (long long)step, text);
+        snprintf(out, size, "warning: %s died after step %lld or later: %s", who, (long long)step,
+                 text);
     else if (names_site || strcmp(who, "coordinator") == 0)
         snprintf(out, size, "warning: %s", text);
     else

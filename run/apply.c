@@ -129,7 +129,8 @@ static void invite(const void *arg)
                        now->sites[i].name);
         invitation_print(&c->run, now, i, path);
         (void)fputs(version_only_adds(&c->was.spec, now)
-                        ? "  the other sites train on, and it enters at a save when it is ready\n"
+                        ? "  the other sites restart now, and train without it. When it has "
+                          "joined, all restart once more at a save\n"
                         : "  the run waits for it, because other sites have changed too\n",
                     stderr);
     }

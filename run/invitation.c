@@ -25,15 +25,14 @@ static bool needs_old_dir(const struct rundir *run, const struct job_spec *spec,
 void invitation_print(const struct rundir *run, const struct job_spec *spec, unsigned site,
                       const char *token_file)
 {
-    char address[ADDRESS_LIMIT];
     const struct job_site *s = &spec->sites[site];
     bool returns = needs_old_dir(run, spec, s->name);
     fprintf(stderr,
-            "to join as site %s, run on its machine: viaduct join %s --site %s --token FILE%s%s\n"
+            "to join as site %s, run on its machine: viaduct join --token FILE%s%s\n"
             "  FILE: a copy of %s, %s\n",
-            s->name, SHELL_WORD(enrol_address(spec, run->job, address)), s->name,
-            spec->encryption.key ? " encryption.key=KEY_FILE" : "", returns ? " --dir OLD_DIR" : "",
-            token_file, s->token == TOKEN_REUSABLE ? "reusable: keep it secret" : "single-use");
+            s->name, spec->encryption.key ? " encryption.key=KEY_FILE" : "",
+            returns ? " --dir OLD_DIR" : "", token_file,
+            s->token == TOKEN_REUSABLE ? "reusable: keep it secret" : "single-use");
     if (returns)
         fprintf(
             stderr,

@@ -151,15 +151,16 @@ static void awaited_text(const json_t *status, char *out, size_t size)
     text_plain(out);
 }
 
-/* The phase and the step. */
+/* The phase and the step. A stop, as for `viaduct apply`, also ends in the phase "done". */
 static void head_text(const json_t *s, char *out, size_t size)
 {
     const double step = number(s, "step"), steps = number(s, "steps");
     const bool running = strcmp(string(s, "phase"), "running") == 0;
     const char *training = running ? string(s, "training_phase") : "";
+    const char *key = strcmp(string(s, "status"), "stopped") == 0 ? "status" : "phase";
     char phase[48] = "starting";
     if (!isnan(step))
-        snprintf(phase, sizeof phase, "%s%s%s", string(s, "phase"), *training ? " " : "", training);
+        snprintf(phase, sizeof phase, "%s%s%s", string(s, key), *training ? " " : "", training);
     if (running && json_is_true(json_object_get(s, "before_first_step")))
         snprintf(out, size,
                  step > 0 ? "started  step %.0f, no new step yet" : "started  no step yet", step);
@@ -190,7 +191,7 @@ void live_line(const char *json, unsigned width, char *out, size_t size)
         {false, false, false, false, SITES_NONE},
     };
     json_t *s = json_loads(json, 0, NULL);
-    char eta[32], age[32], saved[32], sites[400], head[128], local[256], awaited[256];
+    char eta[32], age[32], saved[32], sites[400], head[128], local[256], awaited[256], alarm[200];
     double loss = number(s, "loss"), rate = number(s, "samples_per_second"),
            wan = number(s, "wan_bytes_per_second"), round = number(s, "round"),
            rounds = number(s, "rounds"); /* with local steps */
@@ -209,7 +210,6 @@ void live_line(const char *json, unsigned width, char *out, size_t size)
     eta_text(age_s, age, sizeof age);
     round_text(s, local, sizeof local);
     awaited_text(s, awaited, sizeof awaited);
-    char alarm[200];
     snprintf(alarm, sizeof alarm, "%s", string(s, "alarm"));
     text_plain(alarm);
     bool empty, waits = wait_text(s, local, sizeof local, &empty);

@@ -41,6 +41,15 @@ static void a_narrow_terminal_drops_the_least_important(void **state)
     says(running, 10, "running  s");
 }
 
+static void a_stopped_run_is_not_done(void **state)
+{
+    (void)state;
+    says("{\"phase\":\"done\",\"status\":\"stopped\",\"step\":12,\"steps\":3000}", 0,
+         "stopped  step 12/3000");
+    says("{\"phase\":\"done\",\"status\":\"completed\",\"step\":12,\"steps\":12}", 0,
+         "done  step 12/12");
+}
+
 static void what_is_not_known_is_not_shown(void **state)
 {
     (void)state;
@@ -217,6 +226,7 @@ int main(void)
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(a_narrow_terminal_drops_the_least_important),
         cmocka_unit_test(what_is_not_known_is_not_shown),
+        cmocka_unit_test(a_stopped_run_is_not_done),
         cmocka_unit_test(a_run_that_ends_has_no_rates_and_misses_nobody),
         cmocka_unit_test(an_unchanged_program_shows_its_start_its_copy_and_awaited_ranks),
         cmocka_unit_test(an_own_loop_has_steps_without_a_total_and_names_whom_it_waits_for),

@@ -92,8 +92,8 @@ class Agreement:
                            f"{describe(place, pace.totals)}.")
         elif pace.totals != shape.equal:
             channel.notice("lend/shares", "slower sites lend micro-batches, so samples cross the "
-                           f"link. Of {shape.size} in a step, each rank now computes "
-                           f"{describe(place, pace.totals)}.")
+                           f"link. Each rank's micro-batches in a step were {shape.size}, and are "
+                           f"now {describe(place, pace.totals)}.")
         elif self._is_fixed and len(set(pace.batch_s)) > 1:
             channel.notice("lend/unused", f"{KEY} has no effect: with {shape.size} micro-batches "
                            "in a step, equal shares are closest to those of the spec. Use smaller "
