@@ -12,7 +12,7 @@ FOLDERS := base $(L1) $(L2) $(L3) coordinator ps client worker agent run audit c
 
 # Parts of their folder's library.
 SUBFOLDER_base := security
-SUBFOLDER_cli := rehearsal
+SUBFOLDER_cli := batch rehearsal
 
 CLOSURE_base := base
 $(foreach f,$(L1),$(eval CLOSURE_$f := $f base))

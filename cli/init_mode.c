@@ -249,6 +249,14 @@ void init_mode_follow(struct init_mode *mode, const struct recipe *recipe)
              "Viaduct would adapt the trainer, and restart it from memory");
 }
 
+void init_mode_keep_unchanged(struct init_mode *mode)
+{
+    if (mode->calls_viaduct)
+        return;
+    mode->torchrun = true;
+    snprintf(mode->why, sizeof mode->why, "it runs in a batch script, and does not call Viaduct");
+}
+
 static void print_words(const char *title, const struct recipe_words *words)
 {
     fputs(title, stderr);
@@ -257,7 +265,7 @@ static void print_words(const char *title, const struct recipe_words *words)
     fputs("\n", stderr);
 }
 
-void init_print_mode(const struct init_mode *mode, const struct recipe *recipe)
+void init_print_mode(const struct init_mode *mode, const struct recipe *recipe, bool has_args)
 {
     fprintf(stderr, "chose `parallel: %s` for the program, because %s.\n",
             mode->torchrun ? "torchrun" : "script", mode->why);
@@ -280,10 +288,10 @@ void init_print_mode(const struct init_mode *mode, const struct recipe *recipe)
         fprintf(stderr, "\nTook checkpoint.folder from %s: %s\n", recipe->folder_source,
                 recipe->folder);
     fprintf(stderr,
-            "\nThe first failure ends the run, until you complete the spec:\n"
-            "  worker.args         the program's arguments, as under torchrun\n%s"
+            "\nThe first failure ends the run, until you complete the spec:\n%s%s"
             "  worker.resume_args  the arguments that make it resume%s%s\n"
             "`viaduct rehearse` sees where the program saves, and prints the lines to add.\n",
+            has_args ? "" : "  worker.args         the program's arguments, as under torchrun\n",
             recipe->folder ? "" : "  checkpoint.folder   the folder in which it saves\n",
             *mode->resume_option ? "; it has the option " : "", mode->resume_option);
 }

@@ -67,6 +67,9 @@ void init_print_next(const struct job_spec *spec, const char *file)
     bool joins = false;
     for (unsigned i = 0; i < spec->site_count; i++)
         joins |= spec->sites[i].via == VIA_JOIN;
+    if (joins && spec->coordinator_door && !slurm)
+        fprintf(stderr, "\nThe sites connect to %s. Check that name, and open that one port.\n",
+                spec->address);
     if (joins && spec->encryption.key)
         fprintf(stderr, "\nAt each site, create a folder in memory for the key:\n"
                         "  sudo install -d -m 700 -o \"$USER\" " KEY_FOLDER "\n"

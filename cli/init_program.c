@@ -8,8 +8,8 @@
 
 #define PLAIN "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789_./+-=*"
 
-/* So that the loader gives the same word back, and replaces no variable in it. */
-static void print_word(FILE *out, const char *word)
+/* dollar: is put before each dollar sign. */
+static void print_scalar(FILE *out, const char *word, const char *dollar)
 {
     if (*word && *word != '*' && !word[strspn(word, PLAIN)] && strcmp(word, "-") != 0 &&
         strcasecmp(word, "null") != 0) {
@@ -21,8 +21,28 @@ static void print_word(FILE *out, const char *word)
     CHECK(quoted != NULL);
     json_quote(quoted, size, word);
     for (const char *at = quoted; *at; at++)
-        fprintf(out, "%s%c", *at == '$' ? "$" : "", *at);
+        fprintf(out, "%s%c", *at == '$' ? dollar : "", *at);
     free(quoted);
+}
+
+/* So that the loader gives the same word back, and replaces no variable in it. */
+static void print_word(FILE *out, const char *word)
+{
+    print_scalar(out, word, "$");
+}
+
+void init_print_items(FILE *out, struct batch *batch, enum batch_place place, const char *head,
+                      const char *indent)
+{
+    for (const struct batch_item *item = batch->item; item < batch->item + batch->item_count;
+         item++) {
+        if (item->place != place || !item->value)
+            continue;
+        fprintf(out, "%s%s%s: ", head, indent, item->name);
+        print_scalar(out, batch_written(batch, item->value), "");
+        fputs("\n", out);
+        head = "";
+    }
 }
 
 static void print_item(FILE *out, unsigned index, const char *word)
@@ -32,7 +52,7 @@ static void print_item(FILE *out, unsigned index, const char *word)
 }
 
 static void print_args(FILE *out, const struct job_init *w, char *const *args,
-                       const struct recipe_words *more)
+                       const struct recipe_words *more, struct batch *batch)
 {
     unsigned count = 0;
     fputs("args: [", out);
@@ -40,8 +60,13 @@ static void print_args(FILE *out, const struct job_init *w, char *const *args,
         print_item(out, count++, "-m");
         print_item(out, count++, w->script);
     }
-    for (; *args; args++)
-        print_item(out, count++, *args);
+    for (unsigned i = 0; args[i]; i++) {
+        fputs(count++ ? ", " : "", out);
+        if (batch)
+            print_scalar(out, batch_written(batch, batch->word[i + 1]), "");
+        else
+            print_word(out, args[i]);
+    }
     for (unsigned i = 0; more && i < more->count; i++)
         print_item(out, count++, more->item[i]);
     fputs("]", out);
@@ -78,21 +103,28 @@ static void print_saves(FILE *out, const struct job_init *w, const struct recipe
 }
 
 void init_print_program(FILE *out, const struct job_init *what, char *const *args,
-                        const struct recipe *recipe)
+                        const struct recipe *recipe, struct batch *batch)
 {
-    fprintf(out, "viaduct: v1\nname: %s\n%sprogram: ", what->name,
-            what->torchrun ? "parallel: torchrun    # the unchanged program; its ranks span all "
-                             "sites\nworker:\n  "
-                           : "worker: {");
+    const bool has_lines = what->torchrun || batch || what->ssh;
+    fprintf(out, "viaduct: v1\nname: %s\n%sworker:%sprogram: ", what->name,
+            what->torchrun
+                ? "parallel: torchrun    # the unchanged program; its ranks span all sites\n"
+                : "",
+            has_lines ? "\n  " : " {");
     print_word(out, what->module ? "python3" : what->script);
-    if (what->torchrun) {
+    if (has_lines) {
         fputs("\n  ", out);
-        print_args(out, what, args, &recipe->more_args);
+        print_args(out, what, args, what->torchrun ? &recipe->more_args : NULL, batch);
         fputs("\n", out);
-        print_saves(out, what, recipe);
+        if (batch)
+            init_print_items(out, batch, BATCH_ENV, "  env:\n", "    ");
+        if (what->ssh)
+            fputs("  # inputs: [data, models/base]    # data and models that the host gets\n", out);
+        if (what->torchrun)
+            print_saves(out, what, recipe);
     } else if (what->module || *args) {
         fputs(", ", out);
-        print_args(out, what, args, NULL);
+        print_args(out, what, args, NULL, NULL);
         fputs("}    # also env: {NAME: value}\n", out);
     } else {
         fputs("}    # also args: [--depth, 4], env: {NAME: value}\n", out);

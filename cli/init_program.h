@@ -2,10 +2,14 @@
 #ifndef VIADUCT_CLI_INIT_PROGRAM_H
 #define VIADUCT_CLI_INIT_PROGRAM_H
 
+#include "cli/batch/batch.h"
 #include "cli/recipe.h"
 
-/* args: of the program, up to a NULL. */
+/* args: of the program, up to a NULL. batch: NULL, or the script that they come from. */
 void init_print_program(FILE *out, const struct job_init *what, char *const *args,
-                        const struct recipe *recipe);
+                        const struct recipe *recipe, struct batch *batch);
+/* One line for each key of that place, below `head` if there is any. */
+void init_print_items(FILE *out, struct batch *batch, enum batch_place place, const char *head,
+                      const char *indent);
 
 #endif

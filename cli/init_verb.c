@@ -14,6 +14,7 @@
 #include "base/console.h"
 #include "base/security/crypt.h"
 #include "cli/cli.h"
+#include "cli/init_batch.h"
 #include "cli/init_mode.h"
 #include "cli/init_next.h"
 #include "cli/init_program.h"
@@ -120,10 +121,11 @@ static int settle_hub(const struct args *a, struct job_init *what, struct err *e
     uint64_t sites = 2, gpus = 0;
     if (!args_value(a, "--torch"))
         return err_set(err, ERR_USAGE, "a hub needs a PyTorch script; add --torch");
-    if ((via && strcmp(via, "join") != 0) || args_value(a, "--cloud"))
-        return err_set(err, ERR_USAGE,
-                       "all sites join a hub, so leave out --via and --cloud; a Slurm job joins "
-                       "with `viaduct slurm render --site`");
+    if ((via && strcmp(via, "join") != 0) || args_value(a, "--cloud") || args_value(a, "--host"))
+        return err_set(
+            err, ERR_USAGE,
+            "all sites join a hub, so leave out --via, --host and --cloud; a Slurm job joins "
+            "with `viaduct slurm render --site`");
     if (!port || port == what->hub || port[1 + strspn(port + 1, "0123456789")] ||
         strtoul(port + 1, NULL, 10) - 1 >= UINT16_MAX || strchr(what->hub, '/') ||
         host_is_everywhere(what->hub))
@@ -151,19 +153,54 @@ static int settle_store_and_key(const struct args *a, struct job_init *what,
     return 0;
 }
 
-static int settle_sites(const struct args *a, struct job_init *what, struct err *err)
+/* The host is a second site, beside this machine or a Slurm job. */
+static int settle_ssh(const struct args *a, struct job_init *what, uint64_t *sites, struct err *err)
 {
-    /* in the order of the option's choices */
-    static const enum job_via launchers[] = {VIA_LOCAL, VIA_MPIRUN, VIA_SLURM, VIA_JOIN};
+    const char *via = args_value(a, "--via");
+    what->ssh = args_value(a, "--host");
+    if (!what->ssh && via && strcmp(via, "ssh") == 0)
+        return err_set(err, ERR_USAGE,
+                       "--via ssh needs the machine, like --host ubuntu@gpu.example.org");
+    if (!what->ssh)
+        return 0;
+    if (what->via == VIA_MPIRUN || what->via == VIA_JOIN || args_value(a, "--cloud") ||
+        (args_value(a, "--sites") && *sites != 2))
+        return err_set(err, ERR_USAGE,
+                       "--host adds one machine to this machine or to one Slurm site; use it with "
+                       "--via ssh or --via slurm, and without --sites and --cloud");
+    *sites = 1;
+    return 0;
+}
+
+static int settle_batch(const struct args *a, struct job_init *what, const struct init_batch *b,
+                        struct err *err)
+{
+    const char *via = args_value(a, "--via");
+    if ((via && !words_have("slurm|ssh", via)) || what->hub || args_value(a, "--gpus") ||
+        what->sites != 1)
+        return err_set(err, ERR_USAGE,
+                       "the batch script %s describes one Slurm site, so leave out --via, --sites, "
+                       "--gpus and --hub. To add a machine, use --host or --cloud",
+                       b->file);
+    what->ranks = MAX(b->batch.ranks / b->batch.nodes, 1u); /* of that machine */
+    return 0;
+}
+
+static int settle_sites(const struct args *a, bool has_batch, struct job_init *what,
+                        struct err *err)
+{
+    /* in the order of the option's choices; with ssh, the first site is this machine */
+    static const enum job_via launchers[] = {VIA_LOCAL, VIA_MPIRUN, VIA_SLURM, VIA_JOIN, VIA_LOCAL};
     int via;
     uint64_t sites;
     what->hub = args_value(a, "--hub");
     if (what->hub)
         return settle_hub(a, what, err);
     TRY(choose(a, "--via", &via, err));
-    what->via = launchers[via];
+    what->via = has_batch ? VIA_SLURM : launchers[via];
     sites = what->via == VIA_JOIN ? 2 : 1;
     TRY(args_number(a, "--sites", SITES_MAX, &sites, err));
+    TRY(settle_ssh(a, what, &sites, err));
     if (what->via == VIA_MPIRUN && sites > 1)
         return err_set(err, ERR_USAGE, "all ranks of one mpirun form one site; leave --sites out");
     if (what->via == VIA_JOIN && sites < 2)
@@ -194,20 +231,31 @@ struct draft {
     size_t size;
     char *const *args; /* of the program, up to a NULL */
     struct recipe recipe;
+    struct init_batch *batch; /* or NULL */
 };
 
-/* Whole and valid, or an error. */
-static int make(const struct job_init *what, struct draft *d, struct err *err)
+static int load_draft(struct job_init what, struct draft *d, struct err *err)
 {
+    char *site = d->batch ? init_batch_site(d->batch) : NULL;
+    what.slurm_lines = site;
     job_fini(&d->job);
     free(d->text);
     FILE *out = open_memstream(&d->text, &d->size);
     CHECK(out != NULL);
-    if (what->script)
-        init_print_program(out, what, d->args, &d->recipe);
-    job_init_print(out, what);
+    if (what.script)
+        init_print_program(out, &what, d->args, &d->recipe, d->batch ? &d->batch->batch : NULL);
+    job_init_print(out, &what);
     fclose(out);
-    int rc = job_load_text(&d->job, "the new spec", d->text, d->size, NULL, 0, false, err);
+    free(site);
+    return job_load_text(&d->job, "the new spec", d->text, d->size, NULL, 0, false, err);
+}
+
+/* Whole and valid, or an error. */
+static int make(const struct job_init *what, struct draft *d, struct err *err)
+{
+    int rc = load_draft(*what, d, err);
+    while (d->batch && init_batch_yield(d->batch, &d->job.problems))
+        rc = load_draft(*what, d, err);
     if (what->script ? d->job.problems.errors : d->job.problems.count)
         rc = err_set(err, ERR_USAGE, "%s: %s", d->job.problems.item[0].path,
                      d->job.problems.item[0].text);
@@ -351,6 +399,26 @@ static int place_files(const char *given, bool has_args, struct torch_files *f, 
     return 0;
 }
 
+/* The spec goes into the working folder, from which the script's paths count. */
+static int place_for_batch(const struct init_batch *b, struct torch_files *f, struct err *err)
+{
+    const char *file = strrchr(b->file, '/') ? strrchr(b->file, '/') + 1 : b->file;
+    const char *dot = strrchr(file, '.');
+    char stem[NAME_MAX + 1];
+    f->kind = INIT_MODULE;
+    if (b->batch.is_module && !recipe_find_module(b->program, f->script))
+        err_set(err, ERR_NOT_FOUND, "python3 finds no module %s; activate its virtual environment",
+                b->program);
+    else if (b->batch.is_module || place_files(b->program, true, f, err) == 0)
+        f->file = b->program;
+    if (f->file != b->program)
+        return err_wrap(err, "line %u of the batch script %s", b->batch.launch_line, b->file);
+    snprintf(stem, sizeof stem, "%.*s", (int)(dot && dot > file ? dot - file : NAME_MAX), file);
+    snprintf(f->spec, sizeof f->spec, "%s.yaml", stem);
+    name_after(b->batch.name ? b->batch.name : stem, f->name);
+    return 0;
+}
+
 /* Only the earlier interface has these calls, and it never calls average(). */
 static bool uses_earlier_interface(const char *script)
 {
@@ -370,18 +438,22 @@ static bool uses_earlier_interface(const char *script)
 static int init_torch(const struct args *a, struct job_init *what, struct draft *d, struct err *err)
 {
     static const char *const of_others[] = {"--family", "--data", "--out"};
-    struct torch_files f;
+    struct torch_files f = {0};
     for (unsigned i = 0; i < ARRAY_LEN(of_others); i++)
         if (args_value(a, of_others[i]))
             return err_set(err, ERR_USAGE,
                            "%s is only for built-in models; with --torch, the script defines model "
                            "and data, and the spec is written beside it",
                            of_others[i]);
-    TRY(place_files(a->positional_count ? a->positional[0] : ".", *d->args != NULL, &f, err));
+    TRY(d->batch
+            ? place_for_batch(d->batch, &f, err)
+            : place_files(a->positional_count ? a->positional[0] : ".", *d->args != NULL, &f, err));
     what->name = f.name;
     what->script = f.file;
     bool own = access(f.script, F_OK) == 0;
     struct init_mode mode = own ? init_mode_of(f.script, f.kind, d->args) : (struct init_mode){0};
+    if (d->batch)
+        init_mode_keep_unchanged(&mode);
     what->module = f.kind == INIT_MODULE;
     what->torchrun = mode.torchrun;
     what->own_loop = !mode.calls_viaduct || !uses_earlier_interface(f.script);
@@ -402,9 +474,11 @@ static int init_torch(const struct args *a, struct job_init *what, struct draft 
     if (rc == 0 && (rc = write_spec(f.spec, d, "folder", err)) < 0 && !own)
         unlink(f.script);
     if (rc == 0 && own)
-        fprintf(stderr, "wrote %s for %s\n", f.spec, f.script);
+        fprintf(stderr, "wrote %s for %s\n", f.spec, d->batch ? d->batch->file : f.script);
+    if (rc == 0 && d->batch)
+        init_batch_print_notes(d->batch);
     if (rc == 0 && own && what->own_loop)
-        init_print_mode(&mode, &d->recipe);
+        init_print_mode(&mode, &d->recipe, *d->args != NULL);
     if (rc == 0 && !what->own_loop)
         fprintf(stderr,
                 "%s seems to use the earlier interface, without run.average(); if it does "
@@ -462,8 +536,14 @@ int verb_init(int argc, char **argv)
                      "2 -- sft --config sft.yaml`");
     if (rc == 0 && (has_more || (*d->args && !args_value(&a, "--torch"))))
         rc = args_usage(&a, &err);
+    if (rc == 0 && a.positional_count && args_value(&a, "--torch"))
+        rc = init_batch_open(a.positional[0], d->args, &d->batch, &err);
     if (rc == 0)
-        rc = settle_sites(&a, &what, &err);
+        rc = settle_sites(&a, d->batch != NULL, &what, &err);
+    if (rc == 0 && d->batch) {
+        d->args = d->batch->args;
+        rc = settle_batch(&a, &what, d->batch, &err);
+    }
     if (rc == 0)
         rc = settle_store_and_key(&a, &what, &keys, &err);
     gethostname(host, sizeof host - 1);
@@ -472,6 +552,7 @@ int verb_init(int argc, char **argv)
         rc = args_value(&a, "--torch") ? init_torch(&a, &what, d, &err)
                                        : init_built_in(&a, what, d, &err);
     job_fini(&d->job);
+    init_batch_close(d->batch);
     free(d->text);
     free(d);
     return rc < 0 ? err_print("init", &err) : 0;

@@ -29,10 +29,11 @@ static const struct verb verbs_of_runs[] = {
          "trainers and commands, the spec then has checkpoint.folder and worker.resume_args.",
      .options =
          {{"--torch",
-           .help =
-               "for your own PyTorch model. If NAME is a script, a module or a command of the "
-               "PATH, writes its spec, chooses `parallel`, and prints why. If NAME is a folder, "
-               "writes train.yaml there, and an example train.py unless it has Python files"},
+           .help = "for your own PyTorch model. If NAME is a script, a module or a command of the "
+                   "PATH, writes its spec, chooses `parallel`, and prints why. Of a batch script, "
+                   "it takes "
+                   "the #SBATCH lines and the program. If NAME is a folder, "
+                   "writes train.yaml there, and an example train.py unless it has Python files"},
           {"--sites", "N",
            "number of sites that train, default 1, or 2 if the sites have `via: join`",
            TAKES_NUMBER},
@@ -49,7 +50,11 @@ static const struct verb verbs_of_runs[] = {
            "exist",
            TAKES_FILE},
           {"--via", "LAUNCHER", "how the processes of the sites start, default local",
-           .choices = "local|mpirun|slurm|join"},
+           .choices = "local|mpirun|slurm|join|ssh"},
+          {"--host", "[USER@]HOST",
+           "with --via ssh or slurm: adds a site `cloud` on this machine, which Viaduct prepares "
+           "over SSH",
+           TAKES_TEXT},
           {"--cloud", "HOST:PORT",
            "with --via slurm: adds a site `cloud` that joins through this port of the login node "
            "(see `viaduct relay`)",

@@ -6,6 +6,8 @@
 #include "base/lanes.h"
 #include "jobs/jobs.h"
 
+#define DOOR_PORT ":7443"
+
 /* A path as YAML has it; in quotes where it would not stand for itself. */
 static void print_path(FILE *out, const char *path)
 {
@@ -40,25 +42,35 @@ static void print_site(FILE *out, const struct job_init *w, unsigned i)
                                         [VIA_SLURM] = "onprem",
                                         [VIA_JOIN] = "home"};
     enum job_via v = w->hub ? VIA_JOIN : w->via == VIA_JOIN && i == 0 ? VIA_LOCAL : w->via;
-    const char *name = i == 0 ? w->sites == 1 && v == VIA_LOCAL ? "local" : first[w->via]
-                       : w->via == VIA_JOIN ? "edge"
-                                            : "cloud";
+    const char *name =
+        i == 0 ? w->sites == 1 && v == VIA_LOCAL ? w->ssh ? "lab" : "local" : first[w->via]
+        : w->via == VIA_JOIN ? "edge"
+                             : "cloud";
     char number[12] = "";
     if (i > 1)
         snprintf(number, sizeof number, "-%u", i);
+    if (w->slurm_lines) {
+        fprintf(out, "  - name: %s\n    via: slurm\n%s", name, w->slurm_lines);
+        if (w->relay)
+            fprintf(out, "    door_address: \"%s\"\n", w->relay);
+        return;
+    }
     fprintf(out, "  - {name: %s%s, via: %s, ranks: %u%s", name, number, job_via_word(v), w->ranks,
             v == VIA_SLURM ? ", time: 4h" : "");
     if (w->gpus)
         fprintf(out, ", gpus: %u", w->gpus);
     if (i == 0 && w->relay)
         fprintf(out, ", door_address: \"%s\"", w->relay);
+    if (i == 0 && w->via == VIA_JOIN && !w->hub)
+        fprintf(out, ", door: \"0.0.0.0" DOOR_PORT "\", door_address: \"%s" DOOR_PORT "\"",
+                w->host);
     fprintf(out, "%s}\n", token_of(w, v));
 }
 
 /* Each rank needs a lane. */
 static uint32_t choose_lanes(const struct job_init *w)
 {
-    unsigned ranks = w->ranks * (w->sites + (w->relay && w->gpus));
+    unsigned ranks = w->ranks * (w->sites + (w->ssh || (w->relay && w->gpus)));
     return MIN(MAX(ranks, (unsigned)JOB_INIT_LANES), (unsigned)LANES_MAX);
 }
 
@@ -135,7 +147,7 @@ static void print_hub(FILE *out, const char *address)
 /* Sites that join are often far away, and may vanish. */
 static void print_local_steps(FILE *out, const struct job_init *w)
 {
-    const unsigned sites = w->sites + (w->relay != NULL);
+    const unsigned sites = w->sites + (w->relay || w->ssh);
     if (!w->script || !(w->own_loop || w->torchrun) || sites < 2)
         return;
     if (w->torchrun) { /* only a comment: the first run must compute what torchrun computes */
@@ -145,7 +157,7 @@ static void print_local_steps(FILE *out, const struct job_init *w)
               out);
         return;
     }
-    const bool is_far = w->hub || w->relay || w->via == VIA_JOIN;
+    const bool is_far = w->hub || w->relay || w->ssh || w->via == VIA_JOIN;
     fprintf(out,
             "# Local steps suit slow links, and sites that come and go. They change the loss a "
             "little.\n# With a quorum, call run.mean() after long work at one site, or that site "
@@ -180,10 +192,8 @@ void job_init_print(FILE *out, const struct job_init *w)
     else if (!w->torchrun)
         print_script(out, w);
     if (w->via == VIA_JOIN)
-        fprintf(out,
-                "coordinator: {listen: \"0.0.0.0:7000\", address: \"%s:7000\"}   # as those that "
-                "join reach it\n",
-                w->host);
+        fprintf(out, "coordinator: {door: home}    # the other sites connect only to the "
+                     "door_address of that site\n");
     if (w->relay)
         fprintf(out, "coordinator: {door: onprem}                             # others reach the "
                      "run at that site's door_address: viaduct relay RUN\n");
@@ -192,12 +202,21 @@ void job_init_print(FILE *out, const struct job_init *w)
     else
         fprintf(out, "sites:%s# %s\n",
                 w->script ? "    " : "                                                  ",
-                hints[w->via]);
+                w->slurm_lines ? "viaduct submit SPEC; gpus and slurm.cpus-per-task count per node"
+                               : hints[w->via]);
     for (unsigned i = 0; i < w->sites; i++)
         print_site(out, w, i);
     if (w->relay)
         fprintf(out, "  - {name: cloud, via: join, ranks: %u%s}\n", w->ranks,
                 token_of(w, VIA_JOIN));
+    if (w->ssh) {
+        fprintf(out, "  - {name: cloud, via: ssh, host: ");
+        print_path(out, w->ssh);
+        fprintf(out, ", ranks: %u", w->ranks);
+        if (w->gpus)
+            fprintf(out, ", gpus: %u", w->gpus);
+        fprintf(out, "}    # ranks: one per GPU of that host\n");
+    }
     print_local_steps(out, w);
     print_store_and_key(out, w);
 }

@@ -408,6 +408,8 @@ struct job_init {
     const char *host; /* of this machine, as those that join reach it */
     /* HOST:PORT of a login node through which a cloud machine joins a Slurm job; NULL: none does */
     const char *relay;
+    const char *ssh;         /* [USER@]HOST of a further site; or NULL */
+    const char *slurm_lines; /* the first site's keys, from a batch script; or NULL */
     const char *hub;         /* HOST:PORT; all `sites` then join. Or NULL */
     const char *store, *key; /* for checkpoint.to and encryption.key; or NULL */
 };

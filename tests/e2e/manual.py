@@ -273,7 +273,7 @@ def init(work):
     test("... which leaves the script as it is", r.returncode == 0 and "program: \"fine tune.py\"" in (work / "fine tune.yaml").read_text()
          and viaduct("validate", work / "fine tune.yaml").returncode == 0 and own.read_text() == "print()\n", r.stderr)
     test("... and refuses one that is not there", viaduct("init", "--torch", work / "none.py").returncode == 4)
-    codes = [viaduct("init", *w).returncode for w in (["--data", work], ["Bad_Name"], ["--via", "ssh"], ["--sites", "99"], ["--via", "mpirun", "--sites", "2"])]
+    codes = [viaduct("init", *w).returncode for w in (["--data", work], ["Bad_Name"], ["--via", "telnet"], ["--sites", "99"], ["--via", "mpirun", "--sites", "2"])]
     test("init refuses what cannot be", codes == [4, 2, 2, 2, 2], codes)
 
 

@@ -20,6 +20,7 @@ for f in build/fuzz/*; do
         */digest) head -c 2000 /dev/zero >"$work/core"; head -c 2001 /dev/zero >"$work/history" ;;
         */history) cp tests/fixtures/registry-history-v1.json "$work"/ ;;
         */store) printf '5;%064d-%016d\n9;%064d-%016d-%016d.%08d-%016d.age\n' 1 2 3 4 5 0 6 >"$work/list" ;;
+        */batch) cp tests/fixtures/batch/* "$work"/ ;;
         */card) cp tests/fixtures/model-card.json "$work"/ ;;
         */manifest) cp tests/fixtures/manifest-v*.json "$work"/ ;;
         */client_hello) grep -v '^#' tests/fixtures/client_hello.txt | while IFS='|' read -r name _ _ hex; do
