@@ -23,8 +23,8 @@ LATER += $(patsubst %,tests/e2e/test_%.py,copies from gpu_safety long_history lo
 LATER += tests/oracle/pytorch_binding.sh tests/e2e/watch.sh
 # CI has Slurm, mpirun, `viaduct join` and the commands in their usual forms. These are rarer forms.
 LATER += $(patsubst %,tests/e2e/%.sh,cluster_and_cloud door nodes schema signals silence) \
-    $(patsubst %,tests/e2e/test_%.py,copied_runs doctor early_join init_hub mpi_hosts operator \
-    ordinary_hosts resume_hint slurm_answers) tests/cluster/test_run_directory.py \
+    $(patsubst %,tests/e2e/test_%.py,copied_runs doctor early_join init_hub init_machines mpi_hosts \
+    operator ordinary_hosts resume_hint slurm_answers) tests/cluster/test_run_directory.py \
     $(patsubst %,tests/cloud/test_%.py,hub_service joined_nodes kubernetes_site)
 # Single features of own loops. CI has most of their decisions as units, and draws mixtures of them.
 LATER += $(patsubst %,tests/loop/test_%.py,adopted_end balance between_seals changed_runs dealing \
