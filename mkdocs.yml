@@ -73,8 +73,10 @@ nav:
       - manual/containers.md
       - manual/folder.md
       - manual/output.md
+      - manual/ssh.md
       - manual/joined-sites.md
       - manual/clusters.md
+      - manual/login-node.md
       - manual/mpirun.md
       - manual/preemption.md
       - manual/link-tuning.md

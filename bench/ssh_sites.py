@@ -31,8 +31,8 @@ def lay_link(lab: Any, machine: Any, mbits: float, rtt_ms: float) -> None:
     for name, host in ends.items():
         subprocess.run(["ip", "netns", "attach", name, str(host.pid)], check=True)
         lab.callback(subprocess.run, ["ip", "netns", "del", name])
-    link = subprocess.Popen([sys.executable, wan.__file__, "emulate", *ends, str(mbits), str(rtt_ms),
-                             "0"], stdout=subprocess.PIPE)
+    link = subprocess.Popen([sys.executable, str(wan.__file__), "emulate", *ends, str(mbits),
+                             str(rtt_ms), "0"], stdout=subprocess.PIPE)
     lab.callback(link.kill)
     assert link.stdout and link.stdout.readline() == b"up\n"
     for host, own, other in (lab.host, LAB, MACHINE), (machine.host, MACHINE, LAB):

@@ -1,4 +1,4 @@
-/* `viaduct doctor` for the machines of the sites with `via: ssh`. python/viaduct/machines asks them. */
+/* `viaduct doctor` for the sites with `via: ssh`. python/viaduct/machines asks their machines. */
 #include <stdlib.h>
 
 #include "base/base.h"

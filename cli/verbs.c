@@ -370,8 +370,10 @@ static const struct verb verbs_of_runs[] = {
                   "viaduct takeover /data/lm --door gpu1:7443 --alone"},
      .main = verb_takeover},
 
-    {"relay", "RUN", "forwards a port of this host to a run in a Slurm job", .takes = TAKES_RUN,
-     .more = "Start it on a host that other machines can reach, such as the login node of a "
+    {"relay", "RUN", "connects other machines to a run", .takes = TAKES_RUN,
+     .more = "For sites with `via: ssh`, it starts their relay in the background again, and "
+             "returns. For sites with `via: join`, it forwards a port to a run in a Slurm job. "
+             "Then start it on a host that other machines can reach, such as the login node of a "
              "cluster. The spec needs `coordinator: {door: SITE}`, and that site needs a "
              "`door_address` with this host and a port. You can start the relay before the run. It "
              "finds the run's new node after Slurm has requeued the job, and ends when the run "

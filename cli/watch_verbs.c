@@ -210,6 +210,8 @@ int verb_status(int argc, char **argv)
         return err_print("status", &err);
     char second[PATH_MAX];
     int rc = open_run("status", &a, &run, second);
+    if (rc < 0 && a.positional_count == 1) /* a Slurm job that has not started may have some */
+        machines_print_status(a.positional[0], stderr);
     if (rc < 0)
         return err_exit_code(rc);
     const char *dir = a.positional[0];
@@ -398,6 +400,8 @@ int verb_stop(int argc, char **argv)
         return cli_remote(&a, &(struct msg_command){.action = ACTION_STOP});
     char second[PATH_MAX];
     int rc = open_run("stop", &a, &run, second);
+    if (rc < 0 && a.positional_count == 1 && machines_unreleased(a.positional[0], NULL) > 0)
+        return machines_end(a.positional[0], true, -1, &err) < 0 ? err_print("stop", &err) : 0;
     if (rc < 0)
         return err_exit_code(rc);
     wake(a.positional[0]);

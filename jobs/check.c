@@ -477,7 +477,7 @@ static void read_rest(struct job *job, const struct tree *root)
     read_checkpoint_time(root, s);
     if (!tree_at(root, "coordinator.listen") && slurm_nodes(s) > 1)
         s->listen = "0.0.0.0:0";
-    choose_gateway_for_ssh(job, root);
+    choose_gateway_for_ssh(job);
     if (!s->address && s->coordinator_door && !s->has_gateway_for_ssh)
         s->address = address_of_door(s);
     s->inside = INSIDE_ALLREDUCE;

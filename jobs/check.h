@@ -51,7 +51,7 @@ void read_serve(struct job *job, const struct tree *root);
 /* Whether the value with this path is one whose variables a shell or the machine expands. */
 bool ssh_is_expanded_later(const char *path);
 void read_ssh(struct job *job, const struct tree *site, uint32_t index);
-void choose_gateway_for_ssh(struct job *job, const struct tree *root);
+void choose_gateway_for_ssh(struct job *job);
 void check_ssh_sites(struct job *job, const struct tree *root);
 void read_kubernetes(struct job *job, const struct tree *site, uint32_t index);
 void check_joined_sites(struct job *job, const struct tree *root);

@@ -5,7 +5,7 @@
 // clang-format off
 #define SSH_KEYS \
     {"sites[].host", KEY_LIST, 0, SSH_HOSTS_MAX, .or_one = true, \
-     .doc = "ssh: the machine, as you name it to `ssh`; or a list of machines that share `folder`"}, \
+     .doc = "ssh: the machine, as you name it to `ssh`; or a list of those that share `folder`"}, \
     {"sites[].host[]", KEY_TEXT, .doc = "a name from your SSH configuration, or USER@HOST:PORT"}, \
     {"sites[].folder", KEY_TEXT, .fallback = "viaduct-runs", \
      .doc = "ssh: where Viaduct keeps everything on that machine, from the home folder there"}, \
@@ -17,8 +17,8 @@
             "leaves"}, \
     {"sites[].rent", KEY_MAP, .doc = "ssh: how Viaduct starts and releases the machine"}, \
     {"sites[].rent.start", KEY_TEXT, \
-     .doc = "a shell command that starts a machine named $VIADUCT_MACHINE, and prints its address " \
-            "last; instead of `host`"}, \
+     .doc = "a shell command that starts a machine named $VIADUCT_MACHINE, and prints its " \
+            "address last; instead of `host`"}, \
     {"sites[].rent.release", KEY_TEXT, .required = true, \
      .doc = "a shell command that releases the machine named $VIADUCT_MACHINE, and also succeeds " \
             "if there is none"}, \

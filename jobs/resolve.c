@@ -413,7 +413,7 @@ static void add_serve(struct text *t, const char *json)
 
 static struct job_spec as_written(const struct job *job)
 {
-    struct job_spec s = job->spec;
+    struct job_spec s = job_without_ssh_gateway(&job->spec);
     if (s.own_loop) {
         s.prune.sparsity = s.recovery.sparsity;
         s.prune.epochs = s.recovery.prune_epochs;
@@ -454,10 +454,6 @@ void resolve_text(struct job *job)
     /* what stands for nothing */
     if (s->coordinator_door)
         s->listen = NULL;
-    if (s->has_gateway_for_ssh) {
-        struct job_site *gateway = &s->sites[job_gateway_site(s) - s->sites];
-        s->coordinator_door = gateway->door = gateway->door_address = NULL;
-    }
     if (!s->registry && strcmp(s->registry_model, s->name) == 0)
         s->registry_model = NULL;
     add(&t, "viaduct: v1\nname: %s%s%s\n", quote_of(s->name), s->name, quote_of(s->name));

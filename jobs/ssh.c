@@ -9,6 +9,7 @@
 
 #define HOST_CHARACTERS "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789._-@:/[]+"
 #define HOST_BYTES_MAX 300
+#define ANY_PORT_OF_JOB "0.0.0.0:0"
 
 bool job_has_ssh_site(const struct job_spec *spec)
 {
@@ -138,11 +139,12 @@ void read_ssh(struct job *job, const struct tree *site, uint32_t index)
 
 /* ---- the whole spec ---- */
 /* All processes that the machine dials must lie behind the one port to which its tunnels lead. */
-void choose_gateway_for_ssh(struct job *job, const struct tree *root)
+void choose_gateway_for_ssh(struct job *job)
 {
     struct job_spec *s = &job->spec;
-    if (!job_has_ssh_site(s) || s->coordinator_door || s->address ||
-        tree_at(root, "coordinator.listen"))
+    const bool has_usual_port = strcmp(s->listen, key_find("coordinator.listen")->fallback) == 0 ||
+                                strcmp(s->listen, ANY_PORT_OF_JOB) == 0;
+    if (!job_has_ssh_site(s) || s->coordinator_door || s->address || !has_usual_port)
         return;
     for (uint32_t i = 0; i < s->site_count; i++)
         if (s->sites[i].via == VIA_JOIN && !s->sites[i].ssh.on)
@@ -154,10 +156,20 @@ void choose_gateway_for_ssh(struct job *job, const struct tree *root)
                 return;
             s->has_gateway_for_ssh = true;
             /* The login node must reach a node of the job. */
-            site->door = site->via == VIA_SLURM ? "0.0.0.0:0" : "127.0.0.1:0";
+            site->door = site->via == VIA_SLURM ? ANY_PORT_OF_JOB : "127.0.0.1:0";
             site->door_address = site->via == VIA_SLURM ? ADDRESS_OF_TUNNEL : NULL;
             return;
         }
+}
+
+struct job_spec job_without_ssh_gateway(const struct job_spec *spec)
+{
+    struct job_spec s = *spec;
+    if (s.has_gateway_for_ssh) {
+        struct job_site *gateway = &s.sites[job_gateway_site(&s) - s.sites];
+        s.coordinator_door = gateway->door = gateway->door_address = NULL;
+    }
+    return s;
 }
 
 void check_ssh_sites(struct job *job, const struct tree *root)

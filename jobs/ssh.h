@@ -22,5 +22,7 @@ struct job_ssh {
 
 struct job_spec;
 bool job_has_ssh_site(const struct job_spec *spec);
+/* The spec without the gateway that Viaduct has added for those sites. */
+struct job_spec job_without_ssh_gateway(const struct job_spec *spec);
 
 #endif

@@ -197,7 +197,9 @@ int change_check(struct change *c, struct err *err)
     if (rundirs_had_world(c->run.path))
         return needs_resume("a run under mpirun", "", err);
     TRY(check_keys(c->keys, was, err));
-    TRY(check_sites(was, now, err));
+    const struct job_spec before = job_without_ssh_gateway(was),
+                          after = job_without_ssh_gateway(now);
+    TRY(check_sites(&before, &after, err)); /* nobody has that address, so it may come and go */
     TRY(version_check_sites(c->run.path, was, now, err));
     return c->q->is_forced ? 0 : check_guesses(c, err);
 }

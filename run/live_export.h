@@ -2,8 +2,9 @@
 #ifndef VIADUCT_RUN_LIVE_EXPORT_H
 #define VIADUCT_RUN_LIVE_EXPORT_H
 
-#include <jansson.h>
 #include <stdio.h>
+
+#include "run/json.h"
 
 void live_print_saved(FILE *out, const json_t *export); /* export: of the report */
 /* Bytes, quality and time of each file beside the original's, and which one to serve. */

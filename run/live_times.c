@@ -1,7 +1,7 @@
 /* The summary's lines about the run's duration, and about the time of each site. */
-#include <jansson.h>
 
 #include "base/base.h"
+#include "run/json.h"
 #include "run/live.h"
 
 static double number(const json_t *object, const char *key)

@@ -4,8 +4,7 @@
 #ifndef VIADUCT_RUN_MACHINES_H
 #define VIADUCT_RUN_MACHINES_H
 
-#include <jansson.h>
-
+#include "run/json.h"
 #include "run/run.h"
 
 #define MACHINES_DIR "%s/state/machines"

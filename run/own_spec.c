@@ -1,6 +1,5 @@
 #include "run/own_spec.h"
 
-#include <jansson.h>
 #include <limits.h>
 #include <stdlib.h>
 #include <string.h>

@@ -28,6 +28,23 @@ static int cannot_look(const char *dir, const char *path, int why, struct err *e
     return err->code == ERR_DENIED ? rundir_denied(dir, err) : err->code;
 }
 
+/* `viaduct submit` starts the relay of `via: ssh` before the job has made the run. */
+static bool is_of_relay(const char *dir, const char *name)
+{
+    char path[PATH_MAX + 64];
+    const char *own = strcmp(name, "state") == 0 ? "machines"
+                      : strcmp(name, "log") == 0 ? "relay.out"
+                                                 : NULL;
+    snprintf(path, sizeof path, "%s/%.8s", dir, name);
+    DIR *d = own ? opendir(path) : NULL;
+    bool has_other = !d;
+    for (const struct dirent *e; d && (e = readdir(d));)
+        has_other |= *e->d_name != '.' && strcmp(e->d_name, own) != 0;
+    if (d)
+        closedir(d);
+    return !has_other;
+}
+
 /* Whether there is anything in it, and a run; a directory that is not there is empty. */
 static int look_into(const char *dir, bool *empty, bool *run, struct err *err)
 {
@@ -41,7 +58,7 @@ static int look_into(const char *dir, bool *empty, bool *run, struct err *err)
     for (struct dirent *e; *empty && (e = readdir(d));) /* `viaduct submit` was here first */
         /* of a start that was killed at once */
         *empty = strcmp(e->d_name, ".") == 0 || strcmp(e->d_name, "..") == 0 ||
-                 strcmp(e->d_name, "slurm") == 0 ||
+                 strcmp(e->d_name, "slurm") == 0 || is_of_relay(dir, e->d_name) ||
                  strncmp(e->d_name, FS_PROBE_PREFIX, strlen(FS_PROBE_PREFIX)) == 0;
     closedir(d);
     snprintf(path, sizeof path, "%s/state/job", dir);

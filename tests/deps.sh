@@ -2,15 +2,15 @@
 # Installs what building, testing and the demo need (Debian). Does nothing when all of it is there. Asks once on a terminal, never otherwise.
 set -u
 libraries=$(dirname "$0")/../packaging/libraries.sh
-# The second line is for plugins and the demo, the third for `make wheel` and `make bundle`.
+# The second line is for plugins and the demo, the third for `make wheel`, `make bundle` and `via: ssh`.
 build="gcc g++ make pkg-config $(bash "$libraries" apt)
  libopenmpi-dev openmpi-bin libibverbs-dev dataset-fashion-mnist
- python3 python3-venv zstd libcmocka-dev"
+ python3 python3-venv zstd libcmocka-dev openssh-client rsync"
 quick="age ccache git iproute2 openssl"
 lint="git clang-22 clang-format-22 clang-tidy-22 shellcheck"
 # The releases that tests/compat builds need libzstd.
 test="$quick $lint libclang-rt-22-dev iptables chromium libzstd-dev
- tinyproxy-bin socat openssh-client rsync"
+ tinyproxy-bin socat"
 wanted="$build"
 [ "${1:-build}" = quick ] && wanted="$build $quick"
 [ "${1:-build}" = lint ] && wanted="$build $lint"

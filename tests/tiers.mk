@@ -43,6 +43,8 @@ LATER += $(patsubst %,tests/simgpu/test_%.py,adapter_% exchanges merge_runs own_
 LATER += tests/world/test_join_needs.py tests/world/test_site_time.py
 # The test cluster's own tests, and `viaduct apply` on it. `make check-release` runs them too.
 LATER += tests/cluster/test_rig.py tests/cluster/test_apply.py
+# CI has one run over SSH with most of its steps, and the rules.
+LATER += $(patsubst %,tests/machines/test_%.py,breaks joining renting slurm)
 # These start or install large programs: servers, compilers, linters and a browser.
 LATER += $(patsubst %,tests/compress/test_compress_%.py,gate language onnx sizes) \
     $(patsubst %,tests/serve/test_%.py,losses registry_copies registry_gate serve_deploy \

@@ -46,7 +46,7 @@ def write_wheel(folder, name, version, files):
     files = {f"{info}/METADATA": f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n",
              f"{info}/WHEEL": "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
              **{path.replace("INFO", info): text for path, text in files.items()}}
-    rows = [f"{path},sha256={urlsafe_b64encode(sha256(text.encode()).digest()).decode().rstrip('=')},"
+    rows = [f"{path},sha256={urlsafe_b64encode(sha256(text.encode()).digest()).decode()[:-1]},"
             f"{len(text.encode())}" for path, text in files.items()]
     files[f"{info}/RECORD"] = "\n".join([*rows, f"{info}/RECORD,,"])
     folder.mkdir(exist_ok=True)
@@ -74,10 +74,10 @@ class Machine:
         cloud, self._boots = self._cloud, self._boots + 1
         host = self.host = Host(f"m{self._number}-{self._boots}", cloud.folder, CLOUD_USER, {})
         host.wire("eth0", cloud.router, host.name)
-        cloud.router.administer(f"ip link set {host.name} master switch up", "ip neighbour flush all")
+        cloud.router.administer(f"ip link set {host.name} master switch up", "ip neigh flush all")
         variables = {"CLUSTER_NOTES": cloud.notes, "UV_OFFLINE": 1, "UV_NO_INDEX": 1,
-                     "UV_FIND_LINKS": cloud.index, "UV_PYTHON_DOWNLOADS": "never", "LANG": "C.UTF-8",
-                     "HF_HUB_OFFLINE": 1, "HF_HUB_DISABLE_TELEMETRY": 1}
+                     "UV_FIND_LINKS": cloud.index, "UV_PYTHON_DOWNLOADS": "never",
+                     "LANG": "C.UTF-8", "HF_HUB_OFFLINE": 1, "HF_HUB_DISABLE_TELEMETRY": 1}
         settings = "\n".join([
             *self._sshd, f"HostKey {self.key}", f"AuthorizedKeysFile {cloud.folder}/authorized",
             "StrictModes no", "PasswordAuthentication no", "PidFile none", "LogLevel VERBOSE",
@@ -130,7 +130,8 @@ class Cloud(contextlib.ExitStack):
         home_host.administer(f"ip address add {HOME_SIDE}.2/24 dev wan", "ip link set wan up",
                              f"ip route add {MACHINE_SIDE}.0/24 via {HOME_SIDE}.1",
                              "iptables -A INPUT -i wan -p tcp --syn -j DROP")
-        home_host.run("sh", "-c", "mkdir -m 700 .ssh && ssh-keygen -qt ed25519 -N '' -f .ssh/id_ed25519")
+        home_host.run("mkdir", "-m", "700", ".ssh")
+        home_host.run("ssh-keygen", "-qt", "ed25519", "-N", "", "-f", ".ssh/id_ed25519")
         shutil.copyfile(home_host.path(".ssh/id_ed25519.pub"), folder / "authorized")
         (notes / "ask").mkdir()
         (notes / "ask").chmod(0o777)
@@ -205,8 +206,8 @@ class Lab(contextlib.ExitStack, harness.Watched):
             self.host = self.enter_context(contextlib.closing(Host("lab", self.folder, user, {})))
             self.host.administer(f"mount --bind {self.home} {self.host.home}")
             self.host.run("/usr/bin/python3", "-m", "venv", "--without-pip", "venv")
-            self.host.variables.update(
-                CLUSTER_NOTES=self.notes, PATH=f"{user.home}/venv/bin:{self.host.variables['PATH']}")
+            path = f"{user.home}/venv/bin:{self.host.variables['PATH']}"
+            self.host.variables.update(CLUSTER_NOTES=self.notes, PATH=path)
             self.cloud = self.enter_context(Cloud(self.folder, self.notes, self.host))
         except BaseException:
             self.close()

@@ -1,4 +1,6 @@
 """A site over SSH outlives a cut connection, a dead relay, a reboot, and the loss of its files."""
+import contextlib
+import json
 import os
 import signal
 
@@ -7,10 +9,11 @@ import pytest
 from machines.training import Training
 
 
-def kill(host, word):
+def kill(host, word, number=signal.SIGKILL):
     pids = [pid for pid, words in host.processes() if word in " ".join(words)]
     for pid in pids:
-        os.kill(pid, signal.SIGKILL)
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, number)
     assert pids
 
 
@@ -32,16 +35,20 @@ def test_a_broken_connection_returns_without_a_restart(lab, how):
     assert not [*lab.notes.glob("job-began-3-*")] and job.output().count("is prepared") == 1
 
 
-@pytest.mark.parametrize("how", ["reboot", "emptied", "emptied while it runs"])
+@pytest.mark.parametrize("how", ["reboot", "emptied", "emptied without a reboot"])
 def test_a_machine_is_prepared_and_joined_again(lab, how):
     machine = lab.cloud.machine()
     job = Training(lab, {"host": machine.login}, holds=[4]).start()
     job.held(4)
-    if how != "emptied while it runs":
+    if how != "emptied without a reboot":
         machine.cut_power()
+    else:       # ranks that lose their folder stop the run, as at any site
+        kill(machine.host, "viaduct-runs", signal.SIGSTOP)
     if how != "reboot":
         (machine.home / "viaduct-runs").rename(lab.folder / "gone")
-    if not machine.host:
+    if machine.host:
+        kill(machine.host, "viaduct-runs")
+    else:
         machine.boot()
     job.begins_again_at(3)
     job.release(4)
@@ -51,22 +58,24 @@ def test_a_machine_is_prepared_and_joined_again(lab, how):
 
 def test_a_transfer_continues_after_a_break(lab):
     machine = lab.cloud.machine()
-    lab.write({"data/rows": os.urandom(24_000_000)})
+    rows = os.urandom(24_000_000)
+    lab.write({"data/rows": rows})
     job = Training(lab, {"host": machine.login}, worker={"inputs": ["data"]}).start()
     job.said("installs")
-    lab.cloud.router.administer("tc qdisc add dev switch root tbf rate 40mbit burst 64kb latency 1s")
+    lab.cloud.router.administer("tc qdisc add dev switch root tbf rate 40mbit burst 64k latency 1s")
 
     def arrived_bytes():
         return sum(path.stat().st_size for path in machine.home.rglob("inputs/data/.rows*"))
 
     def sent_bytes():
-        return int(lab.host.administer("ip -j -s link show wan").split('"tx":{"bytes":')[1].split(",")[0])
+        link, = json.loads(lab.host.administer("ip -j -s link show wan"))
+        return link["stats64"]["tx"]["bytes"]
 
     job.wait_for(lambda: arrived_bytes() > 14_000_000)
     kill(lab.host, "-M -S")
     before_bytes = sent_bytes()
     job.ends_undisturbed()
-    assert (machine.run_folder() / "work/data/rows").read_bytes() == (lab.work / "data/rows").read_bytes()
+    assert (machine.run_folder() / "work/data/rows").read_bytes() == rows
     assert sent_bytes() - before_bytes < 16_000_000 and job.output().count("receives Viaduct") == 1
 
 

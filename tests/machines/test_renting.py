@@ -43,9 +43,8 @@ def test_a_machine_is_started_used_emptied_of_its_results_and_released(lab):
     job.held(4)
     name, = lab.cloud.rented
     assert f"machine {name} is not released" in lab.viaduct("status", "run").stdout
-    travelled = b"".join(path.read_bytes() for path in only_machine(lab).run_folder().glob("site/**/*")
-                         if path.is_file())
-    assert b"VIADUCT_MACHINE" not in travelled
+    machine = only_machine(lab)
+    assert not machine.host.run("sh", "-c", "! grep -r VIADUCT_MACHINE viaduct-runs/*/site").stdout
     assert not (lab.home / ".ssh/known_hosts").exists()
     job.release(4)
     job.ends_undisturbed()
@@ -139,11 +138,13 @@ def test_a_failed_release_is_named_and_tried_again(lab):
 
 def test_a_start_that_outlives_viaduct_is_awaited_before_the_release(lab):
     gate = lab.notes / "gate"
-    job = renting(lab, start=f"touch {gate}.near; until [ -e {gate} ]; do sleep .1; done; {RENT['start']}")
+    job = renting(lab, start=f"touch {gate}.near; until [ -e {gate} ]; do sleep .1; done; "
+                             + RENT["start"])
     job.start().wait_for((lab.notes / "gate.near").exists)
     kill_viaduct(lab)
     stop = lab.start("stop", "run")
-    lab.wait_for(lambda: '"is_leaving": true' in next(lab.run_dir.glob("state/*/*.rented")).read_text())
+    record, = lab.run_dir.glob("state/*/*.rented")
+    lab.wait_for(lambda: '"is_leaving": true' in record.read_text())
     gate.touch()
     lab.wait_for(lambda: stop.poll() is not None)
     assert (stop.returncode, verbs(lab), lab.cloud.rented) == (0, ["start", "release"], {})
@@ -163,7 +164,8 @@ def test_a_deleted_run_directory_releases_its_machine(lab):
 MOMENTS = ["starts machine", "receives Viaduct", "is prepared", "is connected"]
 
 
-@pytest.mark.parametrize("turn", [0, *(pytest.param(n, marks=pytest.mark.full) for n in range(1, 24))])
+@pytest.mark.parametrize("turn", [
+    0, *(pytest.param(turn, marks=pytest.mark.full) for turn in range(1, 24))])
 def test_a_kill_at_any_moment_loses_no_machine_and_no_save(lab, seed, turn):
     chance = random.Random(f"{seed} {turn}")
     is_hub = turn % 2 == 0

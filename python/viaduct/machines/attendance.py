@@ -16,6 +16,7 @@ from .children import Tick
 from .errors import Failed
 from .preparation import Preparation
 from .records import Given, Machine, Records, Start
+from .remote.attend import key_folder
 from .retirement import fetched_copy
 from .run_view import RunView, order
 from .ssh import Host, Say
@@ -63,26 +64,26 @@ class Attendance:
         self._say(f"{', '.join(machine.hosts)} is prepared, in {work.run_folder}")
         return work.finish()
 
-    def _secrets(self, start: Start) -> dict[str, str]:
+    def _secrets(self, start: Start) -> dict[str, Any]:
         keys = [*filter(None, [start.key]), *start.old_keys]
         try:
             token = fresh.read_text(Path(f"state/tokens/{self._machine.site}.token"))
         except FileNotFoundError:
             raise Failed("it has no token, because it is revoked") from None
-        return {"token": token, **{f"key.{i}": Path(key).read_text() for i, key in enumerate(keys)}}
+        return {"token": token, "keys": [Path(key).read_text() for key in keys]}
 
     def _join(self, start: Start, ready: dict[str, Any], node: int) -> dict[str, Any]:
         folder, (host, port) = ready["folder"], _own_address(ready["folder"])
         # An open gateway is faster than SSH. Viaduct tries the ways in this order.
         is_open = start.gateway and not start.gateway.startswith(("localhost:", "127.", "[::1]:"))
         ways = [*[start.gateway or ""] * bool(is_open), f"{host}:{port}"]
-        keys = [f"{folder}/key.{i}" for i in range(bool(start.key) + len(start.old_keys))]
+        keys = [f"{key_folder(folder)}/{i}" for i in range(bool(start.key) + len(start.old_keys))]
         overrides = [f"encryption.key={_quoted(keys.pop(0))}"] if start.key else []
         overrides += [f"encryption.old_keys={_quoted(keys)}"] if keys else []
         leave_when = self._given.leave_when
         return {"argv": [f"{folder}/viaduct/bin/viaduct", "join", ",".join(ways), "--managed",
-                         "--token", f"{folder}/token", "--dir", f"{folder}/site", "--node", str(node),
-                         "--patience", PATIENCE_HOURS, *overrides],
+                         "--token", f"{folder}/token", "--dir", f"{folder}/site",
+                         "--node", str(node), "--patience", PATIENCE_HOURS, *overrides],
                 "address": [host, port], "setup": self._given.setup, "python": ready["python"],
                 "build": ready["build"],
                 "variables": {"VIADUCT_LEAVE_WHEN": leave_when} if leave_when else {}}
@@ -97,7 +98,8 @@ class Attendance:
         gateway = run.gateway
         if run.start is not start or not ready or not gateway:
             return None
-        machine.run_folder, machine.rsync, machine.has_joined = ready["folder"], ready["rsync"], True
+        machine.run_folder, machine.rsync = ready["folder"], ready["rsync"]
+        machine.has_joined = True
         self._records.store(machine)
         with contextlib.ExitStack() as stack:
             calls = []
@@ -108,7 +110,7 @@ class Attendance:
                 tunnels = host.open_tunnels(local, gateway)
                 calls.append(stack.enter_context(host.call("attend.attend", {
                     **place, "site": machine.site, "attempt": attempt, "tunnels": tunnels,
-                    "secrets": self._secrets(start), "join": self._join(start, ready, node)})))
+                    **self._secrets(start), "join": self._join(start, ready, node)})))
             self._say(f"is connected to {', '.join(machine.hosts)}")
             self.wait_while(lambda: run.start is start and run.gateway == gateway and run.is_live
                             and not any([call.is_done() for call in calls]))

@@ -98,5 +98,6 @@ def viaduct_kit(program: Path, tools: Mapping[str, Path]) -> Kit:
             binaries[f"lib/viaduct/{name}"] = plugin
     sources = {path.relative_to(PACKAGE): path for path in PACKAGE.rglob("*")
                if path.suffix in (".py", ".env")}
-    return Kit("viaduct", binaries, {f"lib/viaduct/python/viaduct/{name}": path
-                                     for name, path in sources.items() if name.parts[0] != "bundle"})
+    return Kit("viaduct", binaries, {
+        f"lib/viaduct/python/viaduct/{name}": path
+        for name, path in sources.items() if name.parts[0] != "bundle"})

@@ -90,8 +90,8 @@ class Cargo:
         self.cache = f"projects/{_digest(f'{socket.gethostname()} {working_folder}')}"
         self.inputs = [File.at(Path(start.folder), name)
                        for name in dict.fromkeys(input_names(start))]
-        self.own = [File.at(folder, name)
-                    for folder, names in packages.own_files(working_folder).items() for name in names]
+        self.own = [File.at(folder, name) for folder, names
+                    in packages.own_files(working_folder).items() for name in names]
 
     @property
     def files(self) -> dict[str, list[File]]:

@@ -7,9 +7,10 @@ import signal
 import subprocess
 import time
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, TypeVar
 
 Tick = Callable[[], None]       # is called during each wait, and may raise Interrupted
+Same = TypeVar("Same")
 LOOK_S = 0.02
 
 
@@ -39,7 +40,7 @@ class Child:
         finally:
             os.close(source)
 
-    def __enter__(self) -> Child:
+    def __enter__(self: Same) -> Same:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -84,7 +84,8 @@ def installed() -> dict[str, Package]:
         found[canonical(name)] = Package(
             canonical(name), version, not is_whole or not (info / "direct_url.json").exists(),
             info.parent, [row[0] for row in rows], sum(int(row[2] or 0) for row in rows),
-            code_digest(rows) if is_whole else None, hashlib.sha256(repr(rows).encode()).hexdigest())
+            code_digest(rows) if is_whole else None,
+            hashlib.sha256(repr(rows).encode()).hexdigest())
     return found
 
 
@@ -92,7 +93,8 @@ def torch_cuda() -> str | None:
     """The version of CUDA for which PyTorch was built. An import would take seconds."""
     torch = importlib.util.find_spec("torch")
     path = Path(torch.origin).with_name("version.py") if torch and torch.origin else None
-    found = path and path.exists() and re.search(r"^cuda\b.*= *['\"]([\d.]+)", path.read_text(), re.M)
+    text = path.read_text() if path and path.exists() else ""
+    found = re.search(r"^cuda\b.*= *['\"]([\d.]+)", text, re.MULTILINE)
     return found[1] if found else None
 
 

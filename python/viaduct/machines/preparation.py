@@ -79,7 +79,8 @@ class Preparation:
 
     def faults(self) -> list[tuple[str, str]]:
         needs = self.needs()
-        found = [(f"{host.name}: {fault}", remedy) for host, survey in zip(self._hosts, self.surveys)
+        found = [(f"{host.name}: {fault}", remedy)
+                 for host, survey in zip(self._hosts, self.surveys)
                  for fault, remedy in fitness.faults(needs, survey)]
         return found + [(f"{host.name}: its folder is {survey['root']}, and not {self._root}",
                          "set the site's `folder` to a path that all hosts share")
@@ -166,7 +167,8 @@ class Preparation:
         self._host.ask("prepare.settle", {
             "folder": self.run_folder, "build": f"{self._root}/{cargo.viaduct.part}",
             "python": self.python, "cache": f"{self._root}/{cargo.cache}",
-            "inputs": [file.name for file in cargo.inputs], "own": [file.name for file in cargo.own]})
+            "inputs": [file.name for file in cargo.inputs],
+            "own": [file.name for file in cargo.own]})
 
     def seed(self, copy: Path) -> None:
         """Gives a new machine the checkpoint that only an earlier one had."""

@@ -86,7 +86,9 @@ class Retirement:
         folder = Path("fetched", machine.name)
         self._fetch_copy(host, transfers, folder)
         is_encrypted = bool(start and start.key)        # so nothing plain enters the run directory
-        staying = [*start.inputs, *start.local, *[start.saves or ""] * is_encrypted] if start else []
+        staying = [*start.inputs, *start.local] if start else []
+        if is_encrypted and start and start.saves:
+            staying.append(start.saves)
         transfers.fetch("its files", f"{machine.run_folder}/work", folder / "files", "--checksum",
                         "--no-times", "--no-perms", f"--compare-dest={machine.directory}",
                         "--exclude=__pycache__", "--exclude=.viaduct-*",

@@ -60,7 +60,7 @@ class RunView:
         if start and (not self.start or start.id != self.start.id):
             self.status, self.start = {}, start
             self._began = 0 if start.is_queued else time.monotonic()
-        found = re.match(r"tls:([\w.:\[\]-]+:\d+)/", _text("state/coordinator.addr"))
+        found = re.match(r"tls:([\w.:\[\]-]+:\d+)", _text("state/coordinator.addr"))
         self.gateway = found[1] if found else None
 
     def ask(self) -> None:

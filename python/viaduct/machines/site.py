@@ -24,6 +24,7 @@ LOOK_S = 0.05
 KEPT_S = 30             # between two tries with a machine that had to stay
 LASTING_CODES = range(2, 7)     # of `viaduct join`: another try would end in the same way
 QUICK_S, QUICK_MAX = 60, 5      # a site that ends so soon, so many times in a row, is given up
+REMOVED_S = 120         # the trial of the version without the site may still fail
 RUN_ENDS_S = 20         # a site may fail a moment before its run does
 
 
@@ -35,7 +36,8 @@ class Site(threading.Thread):
     def __init__(self, name: str, records: Records, run: RunView, all_sites: Mapping[str, Site],
                  is_replaced: threading.Event) -> None:
         super().__init__(name=name, daemon=True)
-        self._records, self._run, self._all, self._is_replaced = records, run, all_sites, is_replaced
+        self._records, self._run = records, run
+        self._all, self._is_replaced = all_sites, is_replaced
         self._tally = Tally.load(records, name)
         self._given: Given | None = None
         own = [machine for machine in records.rented() if machine.site == name]
@@ -96,6 +98,11 @@ class Site(threading.Thread):
         return not given or (machine.start, machine.folder) != (given.start, given.folder) or \
             bool(given.hosts and given.hosts != machine.hosts)
 
+    def _idle_limit_s(self) -> float:
+        start, given = self._run.start, self._given
+        limit_s = given.idle_s if given else 0
+        return limit_s if start and self.name in start.sites else min(limit_s, REMOVED_S)
+
     def _facts(self) -> Facts:
         now, machine, given = time.monotonic(), self._machine, self._given
         if is_needed := self._is_needed():
@@ -103,7 +110,7 @@ class Site(threading.Thread):
         return Facts(self._run.has_ended, is_needed, machine is not None,
                      self._is_unfit or bool(machine and self._is_outdated(machine)),
                      now - self._needed_at, now - self._silent_since if self._silent_since else 0,
-                     given.idle_s if given else 0,
+                     self._idle_limit_s(),
                      given.patience_s if given and given.release else None)
 
     def _check_replaced(self) -> None:
@@ -156,9 +163,9 @@ class Site(threading.Thread):
     def _learn_hosts(self, machine: Machine, given: Given) -> bool:
         start = self._run.start
         provider.await_start(self._records, machine, self._tick)
+        nodes = start.sites.get(self.name, {}).get("nodes", 1) if start else 1
         try:
-            machine.hosts = provider.started_hosts(
-                self._records, machine, start.sites.get(self.name, {}).get("nodes", 1) if start else 1)
+            machine.hosts = provider.started_hosts(self._records, machine, nodes)
         except Failed as why:
             self._count_loss(str(why), given)
             return False
@@ -183,7 +190,8 @@ class Site(threading.Thread):
             self._is_unfit, self._tally.is_drained = True, note == "drained"
             self._rests_in = start_id
             self._tally.store(self._records, self.name)
-            self.say("has left the run" + "; `viaduct relay RUN` brings it back" * (note == "drained"))
+            self.say("has left the run"
+                     + "; `viaduct relay RUN` brings it back" * (note == "drained"))
         elif note in ("finished", "stopped") or (code == 0 and not note):
             self._rests_in = start_id
         elif note == "failed":
@@ -194,8 +202,8 @@ class Site(threading.Thread):
         elif code in LASTING_CODES or self._failures >= QUICK_MAX:
             raise Failed(f"`viaduct join` has ended there with code {code}: {words}")
         else:
-            self.say(f"`viaduct join` has ended there{f' with code {code}' * bool(code)}; it starts "
-                     "again")
+            self.say("`viaduct join` has ended there" + f" with code {code}" * bool(code)
+                     + "; it starts again")
             self._pause(pause_s(self._failures))
 
     def _is_in(self, start_id: str) -> bool:
@@ -247,7 +255,8 @@ class Site(threading.Thread):
     def _retire(self, machine: Machine, facts: Facts) -> None:
         given = self._given
         if given and is_lost(facts) and not facts.has_ended and not facts.is_unfit:
-            self._count_loss(f"machine {machine.name} has not answered for {given.patience_s} s", given)
+            self._count_loss(f"machine {machine.name} has not answered for {given.patience_s} s",
+                             given)
         elif facts.idle_s > facts.idle_limit_s and not facts.has_ended and machine.release:
             self.say(f"the run has had no use for its machine for {facts.idle_s:.0f} s")
         patience_s = 0 if self._is_warned else (facts.patience_s or 0) - facts.silent_s

@@ -177,7 +177,8 @@ class Host(contextlib.ExitStack):
             return call.result()
 
     # ---- files ----
-    def rsync(self, connection: int, program: str, words: Sequence[str], names: bytes = b"") -> Child:
+    def rsync(self, connection: int, program: str, words: Sequence[str],
+              names: bytes = b"") -> Child:
         """A path on the machine begins with `machine:`. program: rsync there."""
         ssh = " ".join(self._through(list(self._masters)[connection]))
         return Child(["rsync", "--protect-args", "--times", "--perms", "--info=progress2",
@@ -199,7 +200,8 @@ class Host(contextlib.ExitStack):
                 self.ask("prepare.answer", {})
                 self.check()
                 raise Failed("its sshd forwards no sockets; it needs `AllowTcpForwarding yes` and "
-                             f"`AllowStreamLocalForwarding yes`, and a key without `restrict` ({error})")
+                             "`AllowStreamLocalForwarding yes`, and a key without `restrict` "
+                             f"({error})")
             self._forwards.append((master, f"{path}:{target}"))
         return paths
 

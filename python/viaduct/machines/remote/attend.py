@@ -44,15 +44,26 @@ def _read(path: Path) -> str | None:
         return None
 
 
-def local_folder(say: Say, folder: str, node: int) -> str:
-    """A private folder on this host's own disk, whose path is short enough for a socket."""
-    digest = hashlib.sha256(os.fsencode(f"{os.getuid()} {folder} {node}")).hexdigest()
-    path = Path(f"/tmp/viaduct-site-{digest[:16]}")
+def _private(path: Path) -> Path:
     path.mkdir(mode=0o700, exist_ok=True)
     found = path.lstat()
-    if found.st_uid != os.getuid() or found.st_mode != stat.S_IFDIR | 0o700:
+    if found.st_uid != os.getuid() or not stat.S_ISDIR(found.st_mode) or found.st_mode & 0o077:
         raise RuntimeError(f"{path} is not your private folder; remove it")
-    return str(path)
+    return path
+
+
+def _digest(text: str) -> str:
+    return hashlib.sha256(os.fsencode(text)).hexdigest()[:16]
+
+
+def local_folder(say: Say, folder: str, node: int) -> str:
+    """A private folder on this host's own disk, whose path is short enough for a socket."""
+    return str(_private(Path(f"/tmp/viaduct-site-{_digest(f'{os.getuid()} {folder} {node}')}")))
+
+
+def key_folder(folder: str) -> str:
+    """In memory, because a key on the disk of the checkpoints would protect nothing."""
+    return f"/dev/shm/keys-of-viaduct-{_digest(folder)}"
 
 
 # ---- the address ----
@@ -143,6 +154,7 @@ def _serve(run: Path, local: Path, node: int, listener: socket.socket, argv: lis
     while join.poll() is None:
         spreader.end_old_calls()
         time.sleep(LOOK_S)
+    shutil.rmtree(key_folder(str(run)), ignore_errors=True)
     _write(run / f"exit.{node}", str(join.returncode).encode())
 
 
@@ -157,7 +169,8 @@ def _environment(say: Say, run: Path, setup: str | None, python: str | None) -> 
     script = 'set -e; eval "$VIADUCT_SETUP"; unset VIADUCT_SETUP; env -0 >/dev/fd/$0'
     with open(os.memfd_create("variables"), "rb") as variables, \
             open(os.memfd_create("output"), "rb") as output:
-        code = subprocess.call([shutil.which("bash") or "sh", "-lc", script, str(variables.fileno())],
+        shell = shutil.which("bash") or "sh"
+        code = subprocess.call([shell, "-lc", script, str(variables.fileno())],
                                cwd=run / "work", env={**found, "VIADUCT_SETUP": setup or ""},
                                stdin=subprocess.DEVNULL, stdout=output, stderr=output,
                                pass_fds=[variables.fileno()])
@@ -219,7 +232,7 @@ def _outcome(run: Path, site: str, node: int) -> dict[str, Any]:
 
 
 def attend(say: Say, folder: str, site: str, node: int, attempt: str, tunnels: list[str],
-           secrets: dict[str, str], join: dict[str, Any]) -> dict[str, Any]:
+           token: str, keys: list[str], join: dict[str, Any]) -> dict[str, Any]:
     """Starts the site unless it runs, and returns how it has ended.
 
     attempt: a site that has ended since a call with the same text is not started again.
@@ -229,11 +242,12 @@ def attend(say: Say, folder: str, site: str, node: int, attempt: str, tunnels: l
     for path in local.glob("*.socket"):
         if str(path) not in tunnels:
             path.unlink(missing_ok=True)
-    for name, text in secrets.items():
-        _write(run / name, text.encode())
     is_other = _read(local / "join") != json.dumps(join)
     if is_other or not (run / f"join.{node}.out").exists():     # or its folder was emptied
         stop(say, folder, node, 0, 30)
+    _write(run / "token", token.encode())
+    for number, key in enumerate(keys):
+        _write(_private(Path(key_folder(folder))) / str(number), key.encode())
     if is_other or _read(local / "attempt") != attempt or not (run / f"exit.{node}").exists():
         _start(say, run, local, node, join)
     _write(local / "attempt", attempt.encode())

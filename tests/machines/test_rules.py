@@ -1,0 +1,124 @@
+"""The rules for `via: ssh` that need no machine: the spec, fitness, and the relay's decisions."""
+import json
+
+import harness
+import pytest
+
+from viaduct.machines import decisions, fitness, ssh
+from viaduct.machines.decisions import Action, Facts
+
+LAB = {"name": "lab", "ranks": 1}
+RENT = {"start": "up ${KEY} $VIADUCT_MACHINE", "release": "down $VIADUCT_MACHINE"}
+
+
+def validate(folder, site, others=(LAB,), *words, **top):
+    (folder / "train.py").touch()
+    (folder / "job.yaml").write_text(json.dumps({
+        "viaduct": "v1", "name": "job", "parallel": "torchrun", "export": None,
+        "worker": {"program": "train.py", "resume_args": []}, "checkpoint": {"folder": "out"},
+        "sites": [*others, {"name": "cloud", "via": "ssh", **site}], **top}))
+    return harness.viaduct("validate", folder / "job.yaml", *words)
+
+
+@pytest.mark.parametrize("site", [
+    {"host": "ubuntu@gpu.example.org"}, {"host": "ssh://root@[2001:db8::1]:2222"},
+    {"host": ["a", "b"], "ranks": 2, "folder": "$SCRATCH/x", "setup": ". $HOME/env"},
+    {"rent": RENT, "nodes": 2, "ranks": 2}, {"host": "gpu", "rent": {"release": "down"}}])
+@pytest.mark.parametrize("first", [LAB, {"name": "hub", "ranks": 0}, {**LAB, "via": "slurm"}])
+def test_a_right_spec_gets_no_warning(program, tmp_path, site, first):
+    done = validate(tmp_path, site, [first])
+    assert done.returncode == 0 and "warning" not in done.stderr, done.stderr
+
+
+@pytest.mark.parametrize(("site", "words"), [
+    ({}, "name the machine"),
+    ({"host": "-oProxyCommand=x"}, "expected a host"),
+    ({"host": "a@-b"}, "expected a host"),
+    ({"host": "-p 22 gpu"}, "~/.ssh/config"),
+    ({"host": "gpu;id"}, "expected a host"),
+    ({"host": ""}, "expected a host"),
+    ({"host": ["a", "a"], "ranks": 2}, "in the list twice"),
+    ({"host": ["a", "b"]}, "need at least as many ranks"),
+    ({"host": "a", "nodes": 2, "ranks": 2}, "`host`"),
+    ({"host": "a", "rent": RENT}, "remove one of the two keys"),
+    ({"rent": {"start": "up"}}, "'release' is missing"),
+    ({"rent": {"start": "up", "release": ""}}, "the command is empty"),
+    ({"host": [], "setup": "x"}, "your own spec"),
+    ({"host": "a", "via": "local"}, "for sites with `via: ssh`"),
+    ({"via": "join", "leave_when": "true"}, "viaduct join --leave-when")])
+def test_a_wrong_site_is_named(program, tmp_path, site, words):
+    done = validate(tmp_path, site)
+    assert done.returncode == 2 and words in done.stderr, done.stderr
+
+
+@pytest.mark.parametrize(("others", "top", "words"), [
+    ([LAB], {"parallel": "script"}, "needs `parallel: torchrun`"),
+    ([LAB, {"name": "second"}], {}, "Give site 'second' a gateway"),
+    ([LAB, {"name": "edge", "via": "join"}], {}, "name that site in coordinator.door"),
+    ([LAB], {"export": {"prune": {}}}, "recovery run")])
+def test_a_wrong_company_is_named(program, tmp_path, others, top, words):
+    done = validate(tmp_path, {"host": "gpu"}, others, **top)
+    assert done.returncode == 2 and words in done.stderr, done.stderr
+
+
+@pytest.mark.parametrize(("host", "given"), [
+    ("gpu", "gpu"), ("u@gpu:2222", "ssh://u@gpu:2222"), ("ssh://gpu:1", "ssh://gpu:1"),
+    ("2001:db8::1", "2001:db8::1"), ("u@[2001:db8::1]:22", "ssh://u@[2001:db8::1]:22")])
+def test_a_port_becomes_a_uri(host, given):
+    assert ssh.destination(host) == given and ssh.HOST.fullmatch(host)
+
+
+NEEDS = {"architecture": "x86_64", "glibc": (2, 35), "disk_bytes": 10**9, "gpus": 8,
+         "may_use_gpus": True, "gets_our_torch": True, "cuda": "12.8"}
+SURVEY = {"system": "Linux", "architecture": "x86_64", "glibc": "2.35", "root": "/home/u/v",
+          "is_writable": True, "free_bytes": 10**9, "gpus": 8, "cuda": "12.2"}
+
+
+@pytest.mark.parametrize(("needs", "survey", "words"), [
+    ({}, {}, []),
+    ({"cuda": "13.0", "gets_our_torch": False}, {}, []),
+    ({"cuda": "13.0", "gpus": 0, "may_use_gpus": False}, {}, []),
+    ({"gpus": 0}, {"gpus": 0, "cuda": None}, []),
+    ({"glibc": (2, 4)}, {"glibc": "2.28"}, []),
+    ({}, {"architecture": "aarch64"}, ["on aarch64"]),
+    ({}, {"glibc": "2.31"}, ["glibc is 2.31"]),
+    ({}, {"glibc": ""}, ["glibc is missing"]),
+    ({"cuda": "13.0", "gpus": 0}, {}, ["supports CUDA 12.2"]),
+    ({"cuda": None}, {}, ["not built for CUDA"]),
+    ({}, {"root": "/my disk"}, ["has a space"]),
+    ({}, {"free_bytes": 5 * 10**8, "gpus": 4}, ["500.0 MB free", "shows 4 GPUs"])])
+def test_each_fault_of_a_machine_is_found(needs, survey, words):
+    found = fitness.faults(fitness.Needs(**{**NEEDS, **needs}), {**SURVEY, **survey})
+    assert len(found) == len(words) and all(word in text for word, (text, _) in zip(words, found))
+
+
+@pytest.mark.parametrize(("facts", "action"), [
+    (Facts(False, True, False), Action.START),
+    (Facts(False, False, False), Action.WAIT),
+    (Facts(True, True, False), Action.END),
+    (Facts(True, True, True), Action.RETIRE),
+    (Facts(False, False, True, idle_s=899), Action.ATTEND),
+    (Facts(False, False, True, idle_s=901), Action.RETIRE),
+    (Facts(False, True, True, silent_s=1e6), Action.ATTEND),
+    (Facts(False, True, True, silent_s=301, patience_s=300), Action.RETIRE),
+    (Facts(False, True, True, is_unfit=True), Action.RETIRE)])
+def test_the_next_action(facts, action):
+    assert decisions.decide(facts) is action
+
+
+def test_a_save_is_safe_only_with_a_holder_that_answers():
+    status = {"checkpoint": {"step": 9, "verified_sites": ["a", "b"],
+                             "stores": [{"step": 6, "verified": False}]}}
+    assert decisions.safe_step(status, 3, ["c"]) == 3
+    assert decisions.safe_step(status, 3, ["b"]) == 9
+    status["checkpoint"]["stores"] = [{"step": 9, "verified": True}]
+    assert decisions.safe_step(status, 3, []) == 9
+
+
+def test_only_an_endless_wait_for_another_site_makes_a_machine_idle():
+    def waits(**site):
+        return decisions.waits_for_others({"sites": [{"name": "edge", **site}]}, ["cloud"])
+
+    assert waits(awaited=True, wait_seconds=None)
+    assert not waits(awaited=True, wait_seconds=30) and not waits(awaited=False)
+    assert not waits(name="cloud", awaited=True)
