@@ -1,5 +1,6 @@
 #include "run/own_spec.h"
 
+#include <jansson.h>
 #include <limits.h>
 #include <stdlib.h>
 #include <string.h>
