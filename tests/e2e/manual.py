@@ -313,7 +313,7 @@ def doctors(work):
 
 
 # ---- completion ----
-CASES = [("viaduct val", ["validate"]), ("viaduct ckpt ", ["ls", "show", "verify", "convert", "unpack", "keep", "upload", "download", "merge", "drill"]), ("viaduct ckpt show --", ["--json", "--help"]), ("viaduct init --via ", ["local", "mpirun", "slurm", "join"]),
+CASES = [("viaduct val", ["validate"]), ("viaduct ckpt ", ["ls", "show", "verify", "convert", "unpack", "keep", "upload", "download", "merge", "drill"]), ("viaduct ckpt show --", ["--json", "--help"]), ("viaduct init --via ", ["local", "mpirun", "slurm", "join", "ssh"]),
          ("viaduct run job.yaml train.op", ["train.optimizer."]), ("viaduct run job.yaml train.optimizer.name=", ["train.optimizer.name=sgd", "train.optimizer.name=adamw"]),
          ("viaduct run job.yaml train.lane", ["train.lanes="]), ("viaduct status ", ["runs/", "runs/first"]), ("viaduct status runs/f", ["runs/first"]), ("viaduct plan j", ["job.yaml"]),
          ("viaduct drain runs/first --site ", ["edge", "home"]), ("viaduct run job.yaml --dir=ru", ["--dir=runs/", "--dir=runs/first"]), ("viaduct nonsense ", []), ("viaduct validate ./none/", [])]
