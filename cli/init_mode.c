@@ -249,12 +249,12 @@ void init_mode_follow(struct init_mode *mode, const struct recipe *recipe)
              "Viaduct would adapt the trainer, and restart it from memory");
 }
 
-void init_mode_keep_unchanged(struct init_mode *mode)
+void init_mode_keep_unchanged(struct init_mode *mode, const char *why)
 {
     if (mode->calls_viaduct)
         return;
     mode->torchrun = true;
-    snprintf(mode->why, sizeof mode->why, "it runs in a batch script, and does not call Viaduct");
+    snprintf(mode->why, sizeof mode->why, "%s", why);
 }
 
 static void print_words(const char *title, const struct recipe_words *words)

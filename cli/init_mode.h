@@ -16,8 +16,8 @@ struct init_mode {
 struct init_mode init_mode_of(const char *program, enum init_program kind, char *const *args);
 /* A trainer that resumes with its own code needs no adapter. */
 void init_mode_follow(struct init_mode *mode, const struct recipe *recipe);
-/* A program that trains in a batch script today needs no adapter either. */
-void init_mode_keep_unchanged(struct init_mode *mode);
+/* Chooses torchrun, unless the program calls Viaduct. */
+void init_mode_keep_unchanged(struct init_mode *mode, const char *why);
 /* On stderr. */
 void init_print_mode(const struct init_mode *mode, const struct recipe *recipe, bool has_args);
 /* Whether the PATH has a script of that name. path: PATH_MAX bytes. */

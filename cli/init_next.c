@@ -62,11 +62,11 @@ void init_print_next(const struct job_spec *spec, const char *file)
     if (spec->own_loop && !hub && !slurm)
         fprintf(stderr, "  viaduct rehearse %s\n", word);
     fprintf(stderr, "  viaduct %s %s\n", slurm ? "submit" : "run", word);
-    if (slurm && spec->coordinator_door)
+    if (slurm && spec->coordinator_door && !spec->has_gateway_for_ssh)
         fprintf(stderr, "  viaduct relay runs/%s\n", spec->name);
     bool joins = false;
     for (unsigned i = 0; i < spec->site_count; i++)
-        joins |= spec->sites[i].via == VIA_JOIN;
+        joins |= job_written_via(&spec->sites[i]) == VIA_JOIN;
     if (joins && spec->coordinator_door && !slurm)
         fprintf(stderr, "\nThe sites connect to %s. Check that name, and open that one port.\n",
                 spec->address);
@@ -75,7 +75,7 @@ void init_print_next(const struct job_spec *spec, const char *file)
                         "  sudo install -d -m 700 -o \"$USER\" " KEY_FOLDER "\n"
                         "Without sudo, use /dev/shm instead, and run `loginctl enable-linger`.\n");
     for (unsigned i = 0; i < spec->site_count; i++)
-        if (spec->sites[i].via == VIA_JOIN)
+        if (job_written_via(&spec->sites[i]) == VIA_JOIN)
             print_join(spec, spec->sites[i].name);
     if (hub && spec->checkpoint_to_count)
         fprintf(stderr, "\nThe hub and each site need rclone, and credentials for the store.\n");

@@ -105,7 +105,7 @@ static void print_saves(FILE *out, const struct job_init *w, const struct recipe
 void init_print_program(FILE *out, const struct job_init *what, char *const *args,
                         const struct recipe *recipe, struct batch *batch)
 {
-    const bool has_lines = what->torchrun || batch || what->ssh;
+    const bool has_lines = what->torchrun || batch;
     fprintf(out, "viaduct: v1\nname: %s\n%sworker:%sprogram: ", what->name,
             what->torchrun
                 ? "parallel: torchrun    # the unchanged program; its ranks span all sites\n"

@@ -163,6 +163,8 @@ static int settle_ssh(const struct args *a, struct job_init *what, uint64_t *sit
                        "--via ssh needs the machine, like --host ubuntu@gpu.example.org");
     if (!what->ssh)
         return 0;
+    if (!args_value(a, "--torch"))
+        return err_set(err, ERR_USAGE, "--host needs your own program; add --torch PROGRAM");
     if (what->via == VIA_MPIRUN || what->via == VIA_JOIN || args_value(a, "--cloud") ||
         (args_value(a, "--sites") && *sites != 2))
         return err_set(err, ERR_USAGE,
@@ -452,8 +454,9 @@ static int init_torch(const struct args *a, struct job_init *what, struct draft 
     what->script = f.file;
     bool own = access(f.script, F_OK) == 0;
     struct init_mode mode = own ? init_mode_of(f.script, f.kind, d->args) : (struct init_mode){0};
-    if (d->batch)
-        init_mode_keep_unchanged(&mode);
+    if (own && (d->batch || what->ssh))
+        init_mode_keep_unchanged(&mode, d->batch ? "it runs in a batch script today"
+                                                 : "a site with `via: ssh` needs that mode");
     what->module = f.kind == INIT_MODULE;
     what->torchrun = mode.torchrun;
     what->own_loop = !mode.calls_viaduct || !uses_earlier_interface(f.script);

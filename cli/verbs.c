@@ -52,7 +52,7 @@ static const struct verb verbs_of_runs[] = {
           {"--via", "LAUNCHER", "how the processes of the sites start, default local",
            .choices = "local|mpirun|slurm|join|ssh"},
           {"--host", "[USER@]HOST",
-           "with --via ssh or slurm: adds a site `cloud` on this machine, which Viaduct prepares "
+           "with --via ssh or slurm: adds that machine as the site `cloud`, which Viaduct prepares "
            "over SSH",
            TAKES_TEXT},
           {"--cloud", "HOST:PORT",

@@ -70,7 +70,7 @@ static void print_site(FILE *out, const struct job_init *w, unsigned i)
 /* Each rank needs a lane. */
 static uint32_t choose_lanes(const struct job_init *w)
 {
-    unsigned ranks = w->ranks * (w->sites + (w->ssh || (w->relay && w->gpus)));
+    unsigned ranks = w->ranks * (w->sites + (w->relay && w->gpus));
     return MIN(MAX(ranks, (unsigned)JOB_INIT_LANES), (unsigned)LANES_MAX);
 }
 
@@ -157,7 +157,7 @@ static void print_local_steps(FILE *out, const struct job_init *w)
               out);
         return;
     }
-    const bool is_far = w->hub || w->relay || w->ssh || w->via == VIA_JOIN;
+    const bool is_far = w->hub || w->relay || w->via == VIA_JOIN;
     fprintf(out,
             "# Local steps suit slow links, and sites that come and go. They change the loss a "
             "little.\n# With a quorum, call run.mean() after long work at one site, or that site "

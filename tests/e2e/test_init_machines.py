@@ -52,7 +52,8 @@ def test_a_site_joins_through_one_port_with_the_printed_command(workspace: Path)
     ("p.py --via slurm --gpus 8", {"name": "onprem", "via": "slurm"}, "submit"),
     ("p.sbatch", {"via": "slurm", "nodes": 2, "ranks": 16}, "submit")])
 def test_an_ssh_host_needs_no_port(tmp_path: Path, words: str, first: dict, verb: str) -> None:
-    (tmp_path / "p.py").write_text(PROGRAM)
+    # Without a host, init chooses `parallel: script` for this trainer.
+    (tmp_path / "p.py").write_text("from trl import SFTTrainer\nSFTTrainer(model)\n")
     (tmp_path / "p.sbatch").write_text(
         "#SBATCH -N2 --gres=gpu:8\nsrun torchrun --nproc-per-node=8 p.py")
     made = call(tmp_path, f"init --torch {words} --host me@127.0.0.1")
