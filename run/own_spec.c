@@ -1,6 +1,5 @@
 #include "run/own_spec.h"
 
-#include <jansson.h>
 #include <limits.h>
 #include <stdlib.h>
 #include <string.h>
@@ -10,7 +9,14 @@
 
 #define SPEC_BYTES_MAX (16U << 20)
 #define COPY_NAME "spec.yaml"
-#define RECORD "state/own-spec.json"
+#define RECORD "state/own-spec"
+
+/* Three lines. All are empty if no file is known. */
+struct record {
+    char sha256[SHA256_HEX];
+    char words[RESUME_COMMAND_BYTES / 2];
+    char path[PATH_MAX];
+};
 
 static bool hash_file(const char *path, char hex[SHA256_HEX])
 {
@@ -27,31 +33,39 @@ static bool hash_file(const char *path, char hex[SHA256_HEX])
     return true;
 }
 
-static json_t *read_record(const char *dir)
+static void take_line(char **rest, char *out, size_t size)
+{
+    const char *line = strsep(rest, "\n");
+    (void)snprintf(out, size, "%s", line ? line : "");
+}
+
+static void read_record(const char *dir, struct record *r)
 {
     char path[PATH_MAX + 64];
+    void *text;
+    size_t size;
+    *r = (struct record){0};
     (void)snprintf(path, sizeof path, "%s/" RECORD, dir);
-    return json_load_file(path, 0, NULL);
+    if (fs_read_file(&fs_real, path, sizeof *r, &text, &size, &(struct err)ERR_INIT) < 0)
+        return;
+    char *rest = text;
+    take_line(&rest, r->sha256, sizeof r->sha256);
+    take_line(&rest, r->words, sizeof r->words);
+    take_line(&rest, r->path, sizeof r->path);
+    free(text);
 }
 
-static const char *text_at(const json_t *record, const char *key)
+/* False: an override has a secret, which no printed line may repeat, or they fit into no line. */
+static bool quote_words(const struct run_request *q, char *out, size_t size)
 {
-    const char *text = json_string_value(json_object_get(record, key));
-    return text ? text : "";
-}
-
-/* NULL: an override has a secret, which no printed line may repeat, or the line is too long. */
-static json_t *words_of(const struct run_request *q)
-{
-    char text[RESUME_COMMAND_BYTES / 2];
-    size_t n = shell_quote(text, sizeof text, q->spec);
+    size_t n = shell_quote(out, size, q->spec);
     for (unsigned i = 0; i < q->override_count; i++) {
-        if (job_override_has_secret(q->overrides[i]) || n + 2 >= sizeof text)
-            return NULL;
-        text[n++] = ' ';
-        n += shell_quote(text + n, sizeof text - n, q->overrides[i]);
+        if (job_override_has_secret(q->overrides[i]) || n + 2 >= size)
+            return false;
+        out[n++] = ' ';
+        n += shell_quote(out + n, size - n, q->overrides[i]);
     }
-    return n + 1 < sizeof text ? json_string(text) : NULL;
+    return n + 1 < size && !strchr(out, '\n');
 }
 
 static bool is_copy(const char *dir, const char *real)
@@ -64,34 +78,30 @@ static bool is_copy(const char *dir, const char *real)
 
 int own_spec_keep(const char *dir, const struct run_request *q, struct err *err)
 {
+    struct record r = {0};
     char path[PATH_MAX + 64];
-    char real[PATH_MAX];
-    char hex[SHA256_HEX];
-    const bool has_file = q && q->spec && strcmp(q->spec, "-") != 0 && realpath(q->spec, real);
-    json_t *record = NULL;
-    if (!q || (has_file && is_copy(dir, real))) {
-        record = read_record(dir);
-        json_object_del(record, "words");
-    } else if (has_file && hash_file(real, hex)) {
-        record = json_pack("{s:s, s:s, s:o*}", "path", real, "sha256", hex, "words", words_of(q));
-    }
-    char *text = json_dumps(record, 0);
-    json_decref(record);
+    char text[sizeof r + 1];
+    const bool has_file = q && q->spec && strcmp(q->spec, "-") != 0 && realpath(q->spec, r.path);
+    bool has_words = false;
+    if (!q || (has_file && is_copy(dir, r.path)))
+        read_record(dir, &r);
+    else if (has_file && !strchr(r.path, '\n') && hash_file(r.path, r.sha256))
+        has_words = quote_words(q, r.words, sizeof r.words);
+    else
+        r.path[0] = '\0';
+    (void)snprintf(text, sizeof text, "%s\n%s\n%s\n", r.sha256, has_words ? r.words : "", r.path);
     (void)snprintf(path, sizeof path, "%s/" RECORD, dir);
-    const int rc = fs_publish_file(&fs_real, path, text ? text : "", text ? strlen(text) : 0, err);
-    free(text);
-    return rc;
+    return fs_publish_file(&fs_real, path, text, strlen(text), err);
 }
 
 bool own_spec_words(const char *dir, char *out, size_t size)
 {
     char hex[SHA256_HEX];
-    json_t *record = read_record(dir);
+    struct record r;
+    read_record(dir, &r);
     /* A sweep may have rewritten the file for its next run. */
-    const bool is_same =
-        hash_file(text_at(record, "path"), hex) && strcmp(hex, text_at(record, "sha256")) == 0;
-    (void)snprintf(out, size, "%s", is_same ? text_at(record, "words") : "");
-    json_decref(record);
+    const bool is_same = hash_file(r.path, hex) && strcmp(hex, r.sha256) == 0;
+    (void)snprintf(out, size, "%s", is_same ? r.words : "");
     return *out != '\0';
 }
 
@@ -112,13 +122,12 @@ void own_spec_warn(const char *verb, const char *file)
     if (!slash || strcmp(slash + 1, COPY_NAME) != 0)
         return;
     *slash = '\0';
-    json_t *record = read_record(dir);
-    const char *own = text_at(record, "path");
+    struct record r;
+    read_record(dir, &r);
     /* An edit that `viaduct apply` has brought is older than the copy. */
-    if (is_later(own, file) && hash_file(own, hex) && strcmp(hex, text_at(record, "sha256")) != 0)
+    if (is_later(r.path, file) && hash_file(r.path, hex) && strcmp(hex, r.sha256) != 0)
         (void)fprintf(stderr,
                       "viaduct %s: warning: %s is the run's copy of the spec, and lacks your later "
                       "edit of %s. To use that edit, name your file instead\n",
-                      verb, SHELL_WORD(file), SHELL_WORD(own));
-    json_decref(record);
+                      verb, SHELL_WORD(file), SHELL_WORD(r.path));
 }

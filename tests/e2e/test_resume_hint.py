@@ -55,4 +55,4 @@ def test_the_hint_names_the_copy_after_a_secret_or_an_edit_for_another_run(
         spec: Path, override: str) -> None:
     failed = call(spec.parent, f"{RUN} {shlex.quote(override)}").stderr
     assert hint(failed) == "run r/spec.yaml --resume --dir r" and "hf_abc" not in failed
-    assert "hf_abc" not in (spec.parent / "r/state/own-spec.json").read_text()
+    assert "hf_abc" not in (spec.parent / "r/state/own-spec").read_text()
