@@ -19,7 +19,7 @@ from statistics import median
 from typing import Any
 
 HERE = Path(__file__).resolve().parent
-sys.path += [str(HERE.parent / "tests"), str(HERE.parent / "tests/e2e")]
+sys.path[:1] = [str(HERE.parent / "tests"), str(HERE.parent / "tests/e2e")]
 rig, wan = map(importlib.import_module, ("machines.rig", "wan"))
 LAB, MACHINE, PORT = "10.78.1.1", "10.78.1.2", 7443
 MTU = 9000      # the emulation is Python, and shares the cores with both sites

@@ -11,6 +11,7 @@
 #include "base/base.h"
 #include "base/home.h"
 #include "launch/launch.h"
+#include "report/report.h"
 #include "run/machines.h"
 
 #define LOG_FILE "%s/log/relay.out"
@@ -189,6 +190,7 @@ int machines_end(const char *dir, bool waits, long shown, struct err *err)
         machines_follow(dir, &shown, print_line, NULL);
         nanosleep(&(struct timespec){0, lives ? LOOK_NS : 0}, NULL);
     }
+    report_refresh(dir); /* for the time in which the machines were held */
     const unsigned count = access(path, F_OK) == 0 ? machines_unreleased(dir, NULL) : 0;
     return count ? err_set(err, ERR_TEMPORARY,
                            "%u machine%s not released, and may cost money. To try again: viaduct "

@@ -36,14 +36,17 @@ class File:
 
 
 def _is_foreign(folder: str) -> bool:
-    """A virtual environment, or the directory of a run."""
-    return any(os.path.exists(os.path.join(folder, name)) for name in ("pyvenv.cfg", "state/job"))
+    """Installed packages, a run directory or a registry, as in jobs/travel_inputs.c."""
+    signs = "pyvenv.cfg", "state/job", "state/machines", "registry.db"
+    return os.path.basename(folder) in ("__pycache__", "site-packages", "node_modules") or \
+        any(os.path.exists(os.path.join(folder, name)) for name in signs)
 
 
 def input_names(start: Start) -> Iterator[str]:
     """The files of the large inputs. It follows links, as the program does."""
-    left_out = {os.path.normpath(os.path.join(start.folder, name))
-                for name in (*start.local, *filter(None, [start.saves]))}
+    left_out = {form(os.path.join(start.folder, name))
+                for name in (*start.local, *filter(None, [start.saves, start.key]), *start.old_keys)
+                for form in (os.path.normpath, os.path.realpath)}
 
     def walk(name: str, above: frozenset[str]) -> Iterator[str]:
         path = os.path.normpath(os.path.join(start.folder, name))
@@ -52,7 +55,7 @@ def input_names(start: Start) -> Iterator[str]:
         if os.path.isfile(path):
             yield os.path.normpath(name)
         elif os.path.isdir(path) and (real := os.path.realpath(path)) not in above and \
-                not (above and _is_foreign(path)):
+                real not in left_out and not (above and _is_foreign(path)):
             for entry in sorted(os.listdir(path)):
                 if not entry.startswith("."):
                     yield from walk(os.path.join(name, entry), above | {real})

@@ -53,6 +53,8 @@ class Site(threading.Thread):
         self._attempt = secrets.token_hex(4)
         self._said = ""
         self.read_given()
+        if not self._machine:
+            records.end_holding(name)
 
     def read_given(self) -> None:
         given = self._records.given(self.name)
