@@ -25,6 +25,7 @@ static bool needs_old_dir(const struct rundir *run, const struct job_spec *spec,
 void invitation_print(const struct rundir *run, const struct job_spec *spec, unsigned site,
                       const char *token_file)
 {
+    char address[ADDRESS_LIMIT];
     const struct job_site *s = &spec->sites[site];
     bool returns = needs_old_dir(run, spec, s->name);
     fprintf(stderr,
@@ -33,6 +34,9 @@ void invitation_print(const struct rundir *run, const struct job_spec *spec, uns
             s->name, spec->encryption.key ? " encryption.key=KEY_FILE" : "",
             returns ? " --dir OLD_DIR" : "", token_file,
             s->token == TOKEN_REUSABLE ? "reusable: keep it secret" : "single-use");
+    /* `viaduct run --coordinator` needs it, and a firewall does. */
+    fprintf(stderr, "  the token leads to %s\n",
+            SHELL_WORD(enrol_address(spec, run->job, address)));
     if (returns)
         fprintf(
             stderr,

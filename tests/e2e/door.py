@@ -266,7 +266,7 @@ def joins(w):
     out, err = p.communicate(timeout=120)
     wrong = complete(folder / "run", subprocess.CompletedProcess([], p.returncode, out, err), wanted)
     test("and the run completes: the same weights", not wrong, wrong)
-    test("its line needs only the token", "to join as site edge, run on its machine: viaduct join --token FILE\n" in err, err[:600])
+    test("its line needs only the token", "to join as site edge, run on its machine: viaduct join --token FILE\n" in err and f"leads to {where}\n" in err, err[:600])
     visitor.communicate(timeout=60)
     kill_all(folder / "run")
     kill_all(folder / "edge")

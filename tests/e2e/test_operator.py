@@ -88,8 +88,8 @@ def offered(text: str, verb: str) -> str:
 
 
 def test_a_joined_site_tells_each_state_and_its_commands_work(desk: Desk) -> None:
-    first = offered(desk.start_hub(), "join")
-    assert "OLD_DIR" not in first
+    assert "OLD_DIR" not in offered(desk.start_hub(), "join")
+    address = re.findall(r"leads to (\S+)\n", desk.shows("hub", "leads to"))[0]
     assert "add --token FILE" in desk.call("join --dir 'site a'", 2)
     for name, site in (("a", "onprem"), ("b", "cloud")):
         desk.start(name, f"join --token 'the hub/state/tokens/{site}.token' --dir 'site {name}'",
@@ -102,7 +102,7 @@ def test_a_joined_site_tells_each_state_and_its_commands_work(desk: Desk) -> Non
     desk.call("drain 'the hub' --site cloud")
     assert desk.end("b") == 0 and desk.state("site b") == "stopped"
     assert "is not running (stopped)" in desk.call("stop 'site b'", 6)
-    desk.start("b", f"run train.yaml export=null --site cloud --coordinator {first.split()[1]} "
+    desk.start("b", f"run train.yaml export=null --site cloud --coordinator {address} "
                     "--dir 'site b'", "  step 0")
     desk.call("stop 'site b'")
     assert desk.end("b") == 0
