@@ -27,6 +27,7 @@ class Folder:
     def __init__(self, top, monkeypatch):
         self.top, self.path, self.steps = top, top / "out", {}
         self.entries, self.contents, self.extras = {}, {}, {}
+        self.label = {"members": [["a", 1]]}
         self.path.mkdir()
         monkeypatch.setattr(source.stored, "Copy", self._copy)
         monkeypatch.setattr(source, "CopyFile", Content)
@@ -41,6 +42,13 @@ class Folder:
                 kind="file", step=self.steps.get(name, 9), mtime_ns=0, content=digest,
                 size_bytes=len(data))
         return self
+
+    def pieces(self, _digest):
+        return []
+
+    def read(self, digest):
+        """In `extras`, the digest of a record is its content."""
+        return [digest]
 
     def unpack(self, into, wanted):
         for name in filter(wanted, self.entries):

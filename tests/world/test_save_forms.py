@@ -16,6 +16,7 @@ import torch.distributed.checkpoint as dcp
 from torch import nn
 from torch.distributed.checkpoint._extension import ZStandard
 from torch.distributed.checkpoint.filesystem import SerializationFormat
+from world.recorded import Rank
 from world.saved_folders import Folder, assert_equal
 
 from viaduct.compress.needs import ExportError
@@ -294,6 +295,54 @@ def test_a_damaged_index_is_refused(out, shard):
     assert out.first_save() == str(raised.value)
 
 
+def test_a_save_that_lists_no_parts_needs_all_ranks_or_the_record_or_the_model(out):
+    model = net()
+    rank = Rank().train(model, lambda: model(torch.randn(8, 4)).sum()).saves()
+    state = model.state_dict()
+    dcp.save(state, no_dist=True, storage_writer=dcp.HuggingFaceStorageWriter(
+        str(out.path), {name: 1 + name.startswith("5.") for name in state}, save_distributed=True))
+    assert_equal(out.export().weights, state)
+    out.label["members"].append(["b", 1])       # it may have had nothing to write
+    with pytest.raises(ExportError, match="may be missing.*no record") as raised:
+        out.export()
+    assert out.first_save() == str(raised.value)
+    assert_equal(out.export(model=net()).weights, state)
+    out.extras["record-0"] = rank.stored[-1]
+    assert_equal(out.export().weights, state)
+
+    max(out.path.iterdir()).unlink()
+    with pytest.raises(ExportError, match="the export lacks 5.weight"):
+        out.export()
+    out.extras.clear()
+    out.label["members"].pop()
+    for options in {}, {"weights": "."}:
+        with pytest.raises(ExportError, match="may be missing"):
+            out.export(**options)
+
+
+def test_one_pickle_of_several_is_no_model(out):
+    state = net().state_dict()
+    torch.save(state, path := out.path / "pytorch_model-00001-of-00001.bin")
+    assert_equal(out.export().weights, state)
+    path.rename(out.path / "pytorch_model-00001-of-00002.bin")
+    with pytest.raises(ExportError, match="may be missing"):
+        out.export()
+
+
+@pytest.mark.parametrize(("writer", "lost"), [
+    ("compressed", ".metadata"), ("compressed", "*.distcp"), ("hugging face", "*.index.json")])
+def test_an_earlier_save_does_not_stand_in_for_one_that_lacks_a_file(out, writer, lost):
+    early, late = net().state_dict(), net().state_dict()
+    for name, state in ("step-3", early), ("step-9", late):
+        dcp.save(state, storage_writer=WRITERS[writer](str(out.path / name)), no_dist=True)
+    out.steps = {f"step-3/{each.name}": 3 for each in (out.path / "step-3").iterdir()}
+    assert_equal(out.export().weights, late)
+    next((out.path / "step-9").glob(lost)).unlink()
+    with pytest.raises(ExportError, match="step-9.* is missing"):
+        out.export()
+    assert_equal(out.export(weights="step-3").weights, early)
+
+
 class Scaled(torch.Tensor):
     """Its inner tensor is not its value."""
 
@@ -353,6 +402,7 @@ dcp.save({"model": state}, storage_writer=dcp.FileSystemWriter(
 for name, joins in ("by rank", False), ("consolidated", True):
     dcp.save(state, storage_writer=dcp.HuggingFaceStorageWriter(
         f"saves/{name}", save_distributed=True, enable_consolidation=joins))
+dcp.save(state, storage_writer=dcp.HuggingFaceStorageWriter(f"overwritten-{dist.get_rank()}"))
 dcp.async_save({"model": state}, checkpoint_id="saves/async").result()
 dcp.save({"weight": torch.full((2, 2), float(dist.get_rank()))}, checkpoint_id="stages",
          use_collectives=False)
@@ -367,17 +417,22 @@ def test_the_saves_of_two_ranks_and_of_float8(out, tmp_path):
     paths = [str(harness.ROOT / "build/venv-oracle/torchao"), os.environ.get("PYTHONPATH", "")]
     subprocess.run([sys.executable, "-c", RANKS, tmp_path], check=True, env={
         **os.environ, "GLOO_SOCKET_IFNAME": "lo", "PYTHONPATH": os.pathsep.join(paths)})
+    out.label["members"] = [["a", 2]]
     for out.path in sorted((tmp_path / "saves").iterdir()):
         found = out.export()
         assert_equal(found.weights, torch.load(tmp_path / "wanted.pt"))
         assert not found.left_out and out.first_save() == "", out.path
-    for name, lost in (("alone", "__1.metadata"), ("alone", "__1_0.distcp"),
-                       ("by rank", "shard-00001-model-00001-of-00001.safetensors")):
+    for name, pattern in (("alone", "__1.metadata"), ("alone", "__1_0.distcp"), ("alone", "__1*"),
+                          ("by rank", "shard-00001-*"), ("by rank", "shard-00002-*")):
         out.path = tmp_path / "saves" / name
-        (out.path / lost).rename(tmp_path / lost)
-        with pytest.raises(ExportError, match="is missing"):
+        lost = [each.rename(tmp_path / each.name) for each in list(out.path.glob(pattern))]
+        with pytest.raises(ExportError, match="(is|may be) missing"):
             out.export()
-        (tmp_path / lost).rename(out.path / lost)
+        for each in lost:
+            each.rename(out.path / each.name)
+    out.path = tmp_path / "overwritten-0"
+    with pytest.raises(ExportError, match="lacks the tensor|have overwritten"):
+        out.export()
     out.path = tmp_path / "stages"
     with pytest.raises(ExportError, match="different values of 'weight'"):
         out.export()

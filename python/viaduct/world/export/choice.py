@@ -19,6 +19,8 @@ ADAPTER = "adapter_model.safetensors"
 JOIN_PARTS = ('If they are parts of one model, such as the stages of a pipeline, let export() '
               'load them all and return {"model": MODULE, "weights": False}')
 SHARD = re.compile(r"-\d+-of-\d+\.safetensors$")
+# A file that its name shows to be one of several, in any format.
+ONE_OF_SEVERAL = re.compile(r".*-\d+-of-(?!0*1\.)\d+\.\w+")
 BESIDE = re.compile(r"(.*config|tokenizer|vocab|special_tokens_map|added_tokens|chat_template"
                     r"|modules|merges|spiece|spm|sentencepiece.*)\.(json|txt|model|jinja)")
 OF_TRAINER = ("README.md", "trainer_state.json", "training_args.bin")
@@ -54,6 +56,23 @@ def has_parts(path: str) -> bool:
     name = posixpath.basename(path)
     return name in (METADATA, FIRST_OF_RANKS) or name.endswith(INDEX) or bool(
         safe.OF_RANK.fullmatch(name))
+
+
+def shows_whole(path: str, files: Collection[str], ranks: int) -> bool:
+    """Whether a missing file of this save would be seen. ranks: of the run.
+
+    If each rank has written by itself, no file lists the others, and a rank may have had nothing
+    to write. Then only a file from each rank shows that none is missing.
+    """
+    name = posixpath.basename(path)
+    parts = [posixpath.basename(each) for each in files if is_part(each, path)]
+    if name == FIRST_OF_RANKS:
+        return sum(each.endswith(METADATA) for each in parts) == ranks
+    if first := safe.OF_RANK.fullmatch(name):
+        places = {(int(each[1]), int(each[2])) for each in map(safe.OF_RANK.fullmatch, parts)
+                  if each}
+        return len(places) == ranks * int(first[3]) and max(places)[0] == ranks
+    return not ONE_OF_SEVERAL.fullmatch(name)
 
 
 def _written(path: str, files: Mapping[str, Written]) -> Written:

@@ -1,4 +1,4 @@
-"""Refuses a choice of weights if the user may have meant another save."""
+"""Refuses a choice of weights if the user may have meant another save, or a part may be lost."""
 from __future__ import annotations
 
 import contextlib
@@ -6,7 +6,9 @@ from typing import Any
 
 from ...compress.needs import ExportError
 from . import choice, own_loading
-from .source import Source
+from .saves import entries
+from .source import Source, Weights
+from .trained import Comparison
 
 
 def _other_model(saved: choice.Saved, model: Any, source: Source, read: list[str]) -> str | None:
@@ -27,6 +29,10 @@ def settled(source: Source, options: dict[str, Any], has_steps: bool,
                f'the model that it has loaded from {other} with {{"weights": False}}')
         raise ExportError(f"the trained model may be {saved.path} or {other}. Let export.script "
                           f'return {{"weights": "{saved.path}"}}, or {way}')
+    if named is None and (stray := source.stray_part(saved)):
+        raise ExportError(f"{stray} is later than {saved.path}, but the file that lists the parts "
+                          "of its save is missing. To export the earlier save, let export.script "
+                          f'return {{"weights": "{saved.path}"}}')
     # A given model shows by itself whether the save is whole.
     if model is None and (part := choice.other_part(saved, source.files, source.groups_of,
                                                     source.are_equal)):
@@ -34,3 +40,18 @@ def settled(source: Source, options: dict[str, Any], has_steps: bool,
                           f'weights. If it is whole, let export() also return {{"model": MODULE}}. '
                           f"{choice.JOIN_PARTS}")
     return saved
+
+
+def whole_weights(source: Source, saved: choice.Saved, options: dict[str, Any]) -> Weights:
+    """The files, the given model or the record must show that the save has all its parts."""
+    weights = source.weights(saved, entries.layout_of(options.get("model")))
+    if "model" not in options and not source.shows_whole(saved):
+        comparison = Comparison.of(source.copy, saved, options)
+        comparison.of_shapes({name: each.shape for name, each in weights.tensors.items()},
+                             lambda: source.settings(saved, "config.json"))
+        if not comparison.has_all_shapes:
+            raise ExportError(
+                f"a file of the save {saved.path} may be missing: no file lists its parts, and no "
+                "record of the model that trained shows that it is whole. If it is whole, let "
+                f'export.script return {{"model": MODULE}}. {choice.JOIN_PARTS}')
+    return weights

@@ -122,13 +122,13 @@ def _try(source: Any, options: dict[str, Any], formats: list[str]) -> None:
     """Raises what the export would raise. The slowest check is the last, since time is limited."""
     from ...compress import finite
     from . import doubts
-    from .saves import entries, tensors
+    from .saves import tensors
     from .source import naming
     from .trained import Comparison
 
     model, shrinks = options.get("model"), os.environ.get(shrinking.VARIABLE)
     saved = doubts.settled(source, options, True, read=[])     # that needs the model's values
-    weights = source.weights(saved, entries.layout_of(model))
+    weights = doubts.whole_weights(source, saved, options)
     if model is not None:       # the trial has tried the rest with it
         if saved.kind != "adapter":
             from .models import try_shapes

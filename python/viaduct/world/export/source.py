@@ -68,7 +68,8 @@ class Source:
             return safe.groups_in(safe.of_ranks(parts, open_file))
         if name.endswith(choice.SUFFIX):
             return [groups.Group("", safe.File(open_file(name)).tensors)]
-        if any(each.endswith(distributed.SHARDS) for each in parts):
+        if any(each.endswith(distributed.SHARDS) for each in parts) or distributed.is_metadata(
+                name, self._open(path).read(torch_save.HEAD_BYTES)):
             return groups.find(distributed.Save(name, parts, open_file).root)
         if not name.endswith(distributed.SHARDS) and torch_save.is_save(
                 name, self._open(path).read(torch_save.HEAD_BYTES)):
@@ -162,6 +163,18 @@ class Source:
         return next((path for path in sorted(later, key=later.__getitem__, reverse=True)
                      if choice.UNREAD_MODEL.fullmatch(posixpath.basename(path))
                      and not self.is_readable(path)), None)
+
+    def stray_part(self, saved: choice.Saved) -> str | None:
+        """A file of a later save that lacks its index or its metadata."""
+        later = [path for path, each in self.files.items() if each.step > saved.written.step
+                 and (choice.SHARD.search(path) or path.endswith(distributed.SHARDS))]
+        firsts = list(filter(choice.has_parts, self.files)) if later else []
+        return next((path for path in sorted(later)
+                     if not any(choice.is_part(path, first) for first in firsts)), None)
+
+    def shows_whole(self, saved: choice.Saved) -> bool:
+        ranks = sum(count for _, count in self.copy.label.get("members", ()))
+        return choice.shows_whole(saved.path, self.files, ranks)
 
     def _beside(self, saved: choice.Saved) -> str | None:
         """For a file that has only an average: the trained weights of the same save."""

@@ -17,7 +17,6 @@ from ...compress import finite
 from ...compress.needs import ExportError, check_packages, outlasts_training, without_nan
 from ...compress.progress import say
 from . import choice, doubts, edits, files, one_process, own_loading
-from .saves import entries
 from .source import Source
 from .trained import Comparison
 
@@ -95,7 +94,7 @@ def take_weights(request: dict[str, Any], options: dict[str, Any], source: Sourc
             files.unpack_extras(saved, source.extras_of_loaded(saved), path)
     else:
         saved = doubts.settled(source, options, has_steps, read)
-        weights = source.weights(saved, entries.layout_of(options.get("model")))
+        weights = doubts.whole_weights(source, saved, options)
         path, left_out = files.unpack(source, saved, weights, top), weights.left_out
     files.unpack_named(source, wanted, path)
     return Taken(saved, path, [each for each in left_out if each not in wanted])

@@ -41,7 +41,10 @@ def read(copy: stored.Copy) -> Iterator[record.Record]:
 
 
 class Comparison:
-    """uncompared: a sentence for the card, or nothing if all was compared."""
+    """uncompared: a sentence for the card, or nothing if all was compared.
+
+    has_all_shapes: of_shapes() has found each tensor of the model that trained.
+    """
 
     def __init__(self, records: Collection[record.Record], saved: Saved,
                  options: Collection[str] = (), is_as_given: bool = False) -> None:
@@ -50,7 +53,7 @@ class Comparison:
         self._is_chosen = "weights" in options or "model" in options
         self._states, self._parts = ranks.join(list(records), saved.written.step)
         self.uncompared = "" if self._states else NOTHING.format("the save has no record of it")
-        self.base = Base()
+        self.base, self.has_all_shapes = Base(), False
         if saved.kind == "adapter":
             self._take_adapter()
 
@@ -125,6 +128,7 @@ class Comparison:
                     raise Mismatch(difference)
             if matching.lacking(part, shapes, [record.FROZEN]):
                 return "its frozen weights, which are not in this export"
+            self.has_all_shapes = not matching.lacking(part, shapes, [record.BUFFER])
             return _left_out(part)
 
         self._compare(shapes, check, self._saved.kind == "adapter")

@@ -73,6 +73,10 @@ class _Metadata:
             for index, stored in _field(metadata, "storage_data", dict).items()}
 
 
+def is_metadata(name: str, head: bytes) -> bool:
+    return name in (METADATA, FIRST_OF_RANKS) and b"torch.distributed.checkpoint" in head
+
+
 def _metadata_files(first: str, names: Collection[str]) -> list[str]:
     if first == METADATA:
         return [first]

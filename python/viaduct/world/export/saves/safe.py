@@ -12,7 +12,7 @@ from .pickles import Window
 from .tensors import Tensor
 
 # Of `HuggingFaceStorageWriter(save_distributed=True)`. The numbers: rank + 1, file, files.
-OF_RANK = re.compile(r"shard-(\d{1,9})-model-\d+-of-\d+\.safetensors")
+OF_RANK = re.compile(r"shard-(\d{1,9})-model-(\d{1,9})-of-(\d{1,9})\.safetensors")
 _DTYPES = {code: name for name, code in safetensors_header.ALL_TYPES.items()}
 OpenFile = Callable[[str], Window]
 
@@ -47,6 +47,10 @@ class File:
             raise ValueError("a tensor's size does not fit its shape")
         return found
 
+    @property
+    def is_of_pytorch(self) -> bool:
+        return self._places is not None
+
     def corner(self, name: str) -> tuple[int, ...]:
         """Where this shard lies in its tensor."""
         place = self._places.get(name) if isinstance(self._places, dict) else None
@@ -61,11 +65,19 @@ def of_index(index: Window, open_file: OpenFile) -> dict[str, Tensor]:
     if not isinstance(places, dict) or not all(
             isinstance(each, str) and "/" not in each for each in places.values()):
         raise ValueError("it is no index of the files beside it")
-    files = {name: File(open_file(name)).tensors for name in dict.fromkeys(places.values())}
+    files = {name: File(open_file(name)) for name in dict.fromkeys(places.values())}
     for name, place in places.items():
-        if name not in files[place]:
+        if name not in files[place].tensors:
             raise ValueError(f"{place} lacks the tensor '{name}'")
-    return {name: files[place][name] for name, place in places.items()}
+    found = {name: files[place].tensors[name] for name, place in places.items()}
+    said = table.get("metadata")
+    total_bytes = said.get("total_size") if isinstance(said, dict) else None
+    # Without `save_distributed`, all ranks give their files the same names.
+    if any(each.is_of_pytorch for each in files.values()) and isinstance(total_bytes, int) and (
+            total_bytes > sum(each.size_bytes for each in found.values())):
+        raise ValueError("a shard is missing, because the ranks have overwritten each other's "
+                         "files. Give HuggingFaceStorageWriter save_distributed=True")
+    return found
 
 
 def _whole(name: str, parts: list[tuple[tuple[int, ...], Tensor]]) -> Tensor:
