@@ -59,7 +59,10 @@ def groups_in(saved):
 
 def beside(found, entry):
     """The values that go into the export with that entry, and the entries that do not."""
-    kept, left_out = extras.beside(found, groups.below(found, entry))
+    taken = groups.below(found, entry)
+    kept, left_out, doubtful = extras.beside(found, taken, {
+        name: each.shape for name, each in taken.items()})
+    assert not doubtful
     return {name: each.tolist() for name, each in safetensors.torch.load(
         converted(kept)).items()}, left_out
 

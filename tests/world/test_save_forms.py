@@ -2,9 +2,12 @@
 import copy
 import json
 import os
+import pickle
+import random
 import re
 import subprocess
 import sys
+import types
 import zipfile
 
 import harness
@@ -175,22 +178,136 @@ def test_a_normalizer_in_a_file_is_exported_and_other_files_only_by_name(out):
     (out.path / "normalizer.json").write_text('{"max": [3, 4], "token": "secret"}')
     (out.path / "train_stats.json").write_text('{"loss_mean": 1.5}')
     (out.path / "vocab").mkdir()
-    for name in "vocab/words.txt", "scaler.pkl", "notes.txt":
+    for name in "vocab/words.txt", "plot.png", "notes.txt":
         (out.path / name).write_text(name)
     found = out.export()
     assert_equal(found.weights, model.state_dict())
     assert found.extras == {"norm.mean": [1, 1], "input_stats.std": [1, 1],
                             "normalizer.max": [3, 4]}
     assert found.files == ["extras/values.safetensors", "model.safetensors"]
-    assert found.left_out == ["notes.txt", "scaler.pkl", "train_stats.json"]
+    assert found.left_out == ["notes.txt", "plot.png", "train_stats.json"]
     assert out.export(model=net(), opened=["input_stats.pt"]).extras == found.extras
 
-    found = out.export(files=["vocab/", "./scaler.pkl"])
+    found = out.export(files=["vocab/", "./plot.png"])
     assert (found.folder / "extras/vocab/words.txt").read_text() == "vocab/words.txt"
     assert len(found.files) == 4 and found.left_out == ["notes.txt", "train_stats.json"]
     for name in "none", "../out/notes.txt", str(out.path / "notes.txt"), "voc", ".":
         with pytest.raises(ExportError, match="has no such file"):
             out.export(files=[name])
+
+
+def ways_out(out, **options):
+    """The exports that the refusal proposes: with the doubtful numbers, and without."""
+    with pytest.raises(ExportError, match="may belong to the model") as raised:
+        out.export(**options)
+    assert options or out.first_save() == str(raised.value)
+    return (out.export(**options, **json.loads(text))
+            for text in re.findall(r"\{.*?\}", str(raised.value)))
+
+
+@pytest.mark.parametrize("form", ["file", "distributed"])
+def test_floats_with_unknown_names_are_exported_or_end_the_export(out, form):
+    state = {"model": net().state_dict(), "log_alpha": 0.5, "input_gain": 2.0,
+             "prep": {"lo": numpy.ones((1, 2, 1)), "hi": [2.0, 3.0]}}
+    clear = {"log_alpha": 0.5, "input_gain": 2, "prep.lo": [[[1], [1]]], "prep.hi": [2, 3]}
+    write(state, out.path, form)
+    assert out.export().extras == clear
+    write({**state, "zca": numpy.eye(2), "input_offset": [0.5, 1.5]}, out.path, form)
+    ways = ways_out(out)
+    assert next(ways).extras == {**clear, "zca": [[1, 0], [0, 1]], "input_offset": [0.5, 1.5]}
+    without = next(ways)
+    assert without.extras == clear
+    assert sorted(each.partition(":")[2] for each in without.left_out) == ["input_offset", "zca"]
+    with pytest.raises(ExportError, match="has no such numbers"):
+        out.export(files=[":zc"])
+
+
+@pytest.mark.parametrize("way", ["chosen", "wrapped", "loaded"])
+def test_a_matrix_beside_the_model_is_no_other_model(out, way):
+    model, numbers = net(), {"zca": torch.eye(2), "gain": torch.ones(2)}
+    torch.save({**({"net": model.state_dict()} if way != "wrapped" else
+                   model.state_dict(prefix="net.")), **numbers}, out.path / "last.pt")
+    options = {"opened": ["last.pt"]} if way == "loaded" else {"weights": ":net"}
+    assert [each.extras for each in ways_out(out, model=model, **options)] == [
+        {"zca": [[1, 0], [0, 1]], "gain": [1, 1]}, {"gain": [1, 1]}]
+
+
+def write_file(path, value):
+    {".pt": lambda: torch.save(value, path), ".npy": lambda: numpy.save(path, value),
+     ".npz": lambda: numpy.savez_compressed(path, **value),
+     ".json": lambda: path.write_text(json.dumps(value)),
+     ".pkl": lambda: path.write_bytes(pickle.dumps(value))}.get(
+        path.suffix, lambda: path.write_text(value))()
+
+
+@pytest.mark.parametrize(("name", "value", "wanted"), [
+    ("prep.pt", {"mean": torch.ones(2)}, {"prep.mean": [1, 1]}),
+    ("mean.pt", torch.ones(2), {"mean": [1, 1]}),
+    ("mean.npy", numpy.asfortranarray([[1.0, 2], [3, 4]]), {"mean": [[1, 2], [3, 4]]}),
+    ("prep.npz", {"std": numpy.ones(2), "names": numpy.array(["a"])}, {"prep.std": [1, 1]}),
+    ("prep.pkl", types.SimpleNamespace(scale_=numpy.ones(2), n=3), {"prep.scale_": [1, 1]}),
+    ("platt.json", {"a": 1.5, "b": 0.5}, {"platt.a": 1.5, "platt.b": 0.5}),
+    ("zca.pt", torch.eye(2), None), ("zca.npy", numpy.eye(2), None),
+    ("prep.npz", {"lo": numpy.ones(2)}, None), ("prep.json", {"lo": [0.5, 1.5]}, None),
+    ("prep.npy", numpy.array([{"lo": 0.5}]), None), ("prep.joblib", "unread", None),
+    ("mean.csv", "0.5,1.5", None), ("wages.json", {f"n{at}": 0.5 for at in range(99)}, None)])
+def test_a_file_with_floats_is_exported_or_ends_the_export(out, name, value, wanted):
+    torch.save(net().state_dict(), out.path / "last.pt")
+    write_file(out.path / name, value)
+    out.steps = {name: 0}
+    if wanted:
+        found = out.export()
+        assert (found.extras, found.left_out) == (wanted, [])
+        return
+    ways = ways_out(out)
+    assert next(ways).files == [f"extras/{name}", "model.safetensors"]
+    without = next(ways)
+    assert (without.files, without.left_out) == (["model.safetensors"], [name])
+
+
+def test_the_state_and_the_records_of_a_training_raise_no_doubt(out):
+    model = net()
+    optimizer = torch.optim.AdamW(model.parameters())
+    model(torch.randn(8, 4)).sum().backward()
+    optimizer.step()
+    rest = {"adam": optimizer.state_dict(), "global_step": 9, "best_f1": 0.5, "losses": [0.5, 0.4],
+            "generators": [torch.get_rng_state(), numpy.random.get_state(), random.getstate()],
+            "plan": torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 9).state_dict(),
+            "fixed_noise": torch.ones(2, 4), "replay_buffer": {"rewards": numpy.ones(9)}}
+    torch.save({"model": model.state_dict(), **rest}, out.path / "last.pt")
+    others = {"resume.pt": rest, "old.pt": net().state_dict(), "args.json": {"betas": [0.9, 0.99]},
+              "curves.json": {"loss": [0.5, 0.4], "f1": [0.1, 0.2]}, "classes.json": {"cat": 0},
+              "predictions.npy": numpy.eye(2), "x_train.npy": numpy.eye(2), "notes.txt": "0.5",
+              "history.pkl": {"f1": [0.1, 0.2]}, "order.npy": numpy.arange(9)}
+    for name, value in others.items():
+        write_file(out.path / name, value)
+    out.steps = dict.fromkeys(others, 4)
+    found = out.export()
+    assert not any(name.startswith(("fixed", "replay", "args", "curves")) for name in found.extras)
+    assert all(numpy.ndim(each) == 0 for each in found.extras.values()), found.extras
+    assert set(found.left_out) >= others.keys() - {"resume.pt"} and out.first_save() == ""
+
+
+def test_another_state_of_a_model_without_layers_raises_no_doubt(out):
+    for name in "last.pt", "other.pt":
+        torch.save({"a": {"w": torch.rand(2, 2)}, "b": {"w": torch.rand(2, 2)}}, out.path / name)
+    assert out.export(weights="last.pt:a").left_out == ["last.pt:b", "other.pt"]
+
+
+@pytest.mark.parametrize("name", ["mean.npy", "mean.npz", "mean.pkl"])
+def test_a_damaged_file_of_numbers_is_a_doubt_or_gives_a_valid_file(out, name, seed):
+    dice, path, refusals = numpy.random.default_rng(seed), out.path / name, 0
+    torch.save({"weight": torch.ones(2, 2)}, out.path / "last.pt")
+    write_file(path, numpy.eye(2) if name == "mean.npy" else {"a": numpy.eye(2)})
+    whole = path.read_bytes()
+    for _ in range(3000 if harness.FULL else 40):
+        at = dice.integers(len(whole))
+        path.write_bytes(whole[:at] + dice.bytes(1) + whole[at + 1:])
+        try:
+            out.export()
+        except ExportError:
+            refusals += 1
+    assert refusals
 
 
 def test_a_model_that_export_has_loaded_gets_the_normalizer_of_its_save(out):

@@ -47,8 +47,7 @@ def whole_weights(source: Source, saved: choice.Saved, options: dict[str, Any]) 
     weights = source.weights(saved, entries.layout_of(options.get("model")))
     if "model" not in options and not source.shows_whole(saved):
         comparison = Comparison.of(source.copy, saved, options)
-        comparison.of_shapes({name: each.shape for name, each in weights.tensors.items()},
-                             lambda: source.settings(saved, "config.json"))
+        comparison.of_shapes(weights.shapes, lambda: source.settings(saved, "config.json"))
         if not comparison.has_all_shapes:
             raise ExportError(
                 f"a file of the save {saved.path} may be missing: no file lists its parts, and no "

@@ -43,8 +43,6 @@ def unpack(source: Source, saved: Saved, weights: Weights, top: Path) -> Path:
         (top / saved.path).rename(path)
     else:
         _write(saved, weights.tensors, path)
-    unpack_extras(saved, weights.extras, path)
-    source.verify(saved)
     return path
 
 

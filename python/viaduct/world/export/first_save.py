@@ -121,7 +121,7 @@ def _described(source: Any, saved: Any) -> Any:
 def _try(source: Any, options: dict[str, Any], formats: list[str]) -> None:
     """Raises what the export would raise. The slowest check is the last, since time is limited."""
     from ...compress import finite
-    from . import doubts
+    from . import doubts, normalizers
     from .saves import tensors
     from .source import naming
     from .trained import Comparison
@@ -129,6 +129,7 @@ def _try(source: Any, options: dict[str, Any], formats: list[str]) -> None:
     model, shrinks = options.get("model"), os.environ.get(shrinking.VARIABLE)
     saved = doubts.settled(source, options, True, read=[])     # that needs the model's values
     weights = doubts.whole_weights(source, saved, options)
+    beside = normalizers.beside(source, saved, weights.tensors, weights.shapes, options)
     if model is not None:       # the trial has tried the rest with it
         if saved.kind != "adapter":
             from .models import try_shapes
@@ -141,14 +142,13 @@ def _try(source: Any, options: dict[str, Any], formats: list[str]) -> None:
             _described(source, saved)
     else:
         Comparison.of(source.copy, saved, options).of_shapes(
-            {name: each.shape for name, each in weights.tensors.items()},
-            lambda: source.settings(saved, "config.json"))
+            weights.shapes, lambda: source.settings(saved, "config.json"))
     readable = {name: each for name, each in weights.tensors.items() if not each.problem}
     with naming(saved.path):
         file = tensors.Stream(tensors.encoded(readable))
         finite.check_file(cast(BinaryIO, file), saved.kind == "adapter", has_diverged=False)
         file.seek(sys.maxsize)
-        tensors.Stream(tensors.encoded(weights.extras)).seek(sys.maxsize)
+        tensors.Stream(tensors.encoded(beside.extras)).seek(sys.maxsize)
     source.verify(saved)
 
 

@@ -49,7 +49,7 @@ def saves_among(opened: Collection[str], source: Source) -> list[str]:
     return [path for path in sorted(ends & source.files.keys())
             if (source.files[path].step or not has_steps)
             and not path.endswith((choice.SUFFIX, distributed.SHARDS))
-            and not source.normalizer(path)
+            and not source.is_normalizer(path)
             and (not is_optional or source.is_readable(path)) and source.has_tensors(path)]
 
 

@@ -13,7 +13,7 @@ from ...compress.needs import ExportError
 from ..folder.files import stored
 from . import choice
 from .copy_file import CopyFile, Decrypter
-from .saves import distributed, entries, extras, groups, safe, tensors, torch_save, words
+from .saves import arrays, distributed, entries, extras, groups, safe, tensors, torch_save, words
 from .saves.pickles import Window
 from .saves.tensors import Tensor
 
@@ -22,9 +22,11 @@ NORMALIZER_BYTES_MAX = 64 << 20     # of a file that goes into the export withou
 
 class Weights(NamedTuple):
     tensors: dict[str, Tensor]
-    extras: dict[str, Tensor]       # what belongs to the model, but not to its state
-    left_out: list[str]             # as PATH or PATH:ENTRY
-    is_file: bool                   # the saved file has exactly these tensors, and can be copied
+    is_file: bool       # the saved file has exactly these tensors, and can be copied
+
+    @property
+    def shapes(self) -> dict[str, tuple[int, ...]]:
+        return {name: each.shape for name, each in self.tensors.items()}
 
 
 @contextlib.contextmanager
@@ -117,11 +119,11 @@ class Source:
             entry = group.entry if models[1:] else ""
             names = groups.plain_names(group.tensors, ())
             with naming(path):
-                tensors.check(group.tensors, self._saved_bytes(path))
+                tensors.check(group.tensors, self.saved_bytes(path))
                 for name in sorted(names, key=names.__getitem__):
                     yield entry, names[name], group.tensors[name].digest()
 
-    def _saved_bytes(self, path: str) -> int:
+    def saved_bytes(self, path: str) -> int:
         saved = choice.Saved(path, "bare", self.files[path])
         return sum(self.copy.entries[each].size_bytes
                    for each in self.files if saved.holds_weights(each))
@@ -137,20 +139,31 @@ class Source:
                 "base_model_name_or_path"))
 
         files = {path: each for path, each in self.files.items() if named is not None
-                 or not (path.endswith(choice.SUFFIX) and self.normalizer(path))}
+                 or not (path.endswith(choice.SUFFIX) and self.is_normalizer(path))}
         return choice.choose(files, named, has_steps, has_weights, self.are_equal, names_base)
 
-    def normalizer(self, path: str) -> dict[str, Tensor]:
-        """Empty for any other file."""
-        stem, suffix = posixpath.splitext(posixpath.basename(path))
+    def numbers_in(self, path: str) -> list[groups.Group]:
+        """Also of the formats that hold no model."""
+        suffix = posixpath.splitext(path)[1]
+        try:
+            if suffix == ".json":
+                return groups.of_value(self._json(path))
+            if suffix in arrays.SUFFIXES and not torch_save.is_save(
+                    "", self._open(path).read(torch_save.HEAD_BYTES)):
+                return arrays.groups_in(suffix, self._open(path))
+            found = self.groups_of(path)
+            return groups.of_value(self._archives[path].root) if path in self._archives else found
+        finally:
+            self._windows.pop(path, None)
+
+    def is_normalizer(self, path: str) -> bool:
+        stem = posixpath.splitext(posixpath.basename(path))[0]
         if words.may_be_normalizer(stem) and (
                 self.copy.entries[path].size_bytes <= NORMALIZER_BYTES_MAX):
-            with contextlib.suppress(ExportError, ValueError):      # it is then left out, and named
-                found = extras.of_file(stem, groups.find(self._json(path)) if suffix == ".json"
-                                       else self.groups_of(path))
-                tensors.check(found, self.copy.entries[path].size_bytes)
-                return found
-        return {}
+            with contextlib.suppress(ExportError, ValueError):
+                return any(map(words.is_statistic,
+                               extras.of_file(stem, self.numbers_in(path), {}).tensors))
+        return False
 
     def later_model(self, saved: choice.Saved) -> str | None:
         """A model of a later step: a pickle after safetensors, or one in an unread format."""
@@ -191,7 +204,7 @@ class Source:
     def weights(self, saved: choice.Saved, own: entries.Layout) -> Weights:
         found, other = self.groups_of(saved.path), self._beside(saved)
         beside = self.groups_of(other) if other else []
-        saved_bytes = sum(map(self._saved_bytes, filter(None, [saved.path, other])))
+        saved_bytes = sum(map(self.saved_bytes, filter(None, [saved.path, other])))
         with naming(saved.path):
             # Before anything is read, as it is to find the tied weights of an average.
             tensors.check_size((each for group in groups.candidates([*found, *beside])
@@ -200,28 +213,6 @@ class Source:
             is_whole = not saved.is_pickled and saved.entry is None and len(found) == 1
             if is_whole:        # its names stay, as in the saved files
                 taken = found[0].tensors
-            kept, rest = extras.beside(found, taken)
             is_file = is_whole and not choice.has_parts(saved.path)
-            tensors.check({**kept, **({} if is_file else taken)}, saved_bytes)
-        left_out = [f"{saved.path}:{entry}" for entry in rest] + self._add_normalizers(saved, kept)
-        return Weights(taken, kept, left_out, is_file)
-
-    def _add_normalizers(self, saved: choice.Saved, kept: dict[str, Tensor]) -> list[str]:
-        """Returns the other files beside the weights."""
-        left_out = []
-        for path in choice.left_out(saved, {path: each for path, each in self.files.items()
-                                            if self.copy.entries[path].kind == "file"}):
-            if (numbers := self.normalizer(path)) and numbers.keys().isdisjoint(kept):
-                kept.update(numbers)
-            else:
-                left_out.append(path)
-        return left_out
-
-    def extras_of_loaded(self, saved: choice.Saved) -> dict[str, Tensor]:
-        """Of a save from which export() has loaded the model by itself."""
-        kept = extras.beside(self.groups_of(saved.path), {}).tensors
-        with naming(saved.path):
-            tensors.check(kept, self._saved_bytes(saved.path))
-        self._add_normalizers(saved, kept)
-        self.verify(saved)
-        return kept
+            tensors.check({} if is_file else taken, saved_bytes)
+        return Weights(taken, is_file)

@@ -16,7 +16,8 @@ from typing import Any, Callable, NamedTuple
 from ...compress import finite
 from ...compress.needs import ExportError, check_packages, outlasts_training, without_nan
 from ...compress.progress import say
-from . import choice, doubts, edits, files, one_process, own_loading
+from . import choice, doubts, edits, files, normalizers, one_process, own_loading
+from .saves import entries
 from .source import Source
 from .trained import Comparison
 
@@ -80,7 +81,8 @@ def take_weights(request: dict[str, Any], options: dict[str, Any], source: Sourc
     top.mkdir()
     own = options["model"].state_dict() if "model" in options else {}
     has_steps = request["step"] > 0
-    wanted = choice.named_files(options.get("files", []), source.files)
+    wanted = choice.named_files([each for each in options.get("files", ())
+                                 if not normalizers.is_entry(each)], source.files)
     read = own_loading.saves_among(opened, source) if own and named is None else []
     # Safetensors are loaded into the model whatever export() has read, such as its settings.
     if named is False or (read and not choice.has_safetensors(source.files, has_steps)):
@@ -89,15 +91,19 @@ def take_weights(request: dict[str, Any], options: dict[str, Any], source: Sourc
         from ...compress.tensor_file import save_file
         save_file({name: each.cpu() for name, each in own.items() if hasattr(each, "cpu")},
                   top / "model.safetensors")
-        path, left_out = top / "model.safetensors", []
+        path, beside = top / "model.safetensors", normalizers.Beside({}, [])
         if read:
-            files.unpack_extras(saved, source.extras_of_loaded(saved), path)
+            shapes = entries.layout_of(options["model"]).shapes
+            beside = normalizers.beside(source, saved, {}, shapes, options)._replace(left_out=[])
     else:
         saved = doubts.settled(source, options, has_steps, read)
         weights = doubts.whole_weights(source, saved, options)
-        path, left_out = files.unpack(source, saved, weights, top), weights.left_out
+        beside = normalizers.beside(source, saved, weights.tensors, weights.shapes, options)
+        path = files.unpack(source, saved, weights, top)
+    files.unpack_extras(saved, beside.extras, path)
+    source.verify(saved)
     files.unpack_named(source, wanted, path)
-    return Taken(saved, path, [each for each in left_out if each not in wanted])
+    return Taken(saved, path, [each for each in beside.left_out if each not in wanted])
 
 
 def export_saved(request: dict[str, Any], options: dict[str, Any],

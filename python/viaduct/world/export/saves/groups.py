@@ -162,6 +162,12 @@ def find(root: object) -> list[Group]:
     return [group for place in search.todo if (group := search.group_at(place))]     # it grows
 
 
+def of_value(root: object) -> list[Group]:
+    """Also for one array or one list of numbers, which then has an empty key."""
+    is_one = values.is_numpy(root) or values.is_python(root) or torch_save.tensor(root) is not None
+    return find({"": root} if is_one else root)
+
+
 def floats(group: Group, dimensions: int) -> list[str]:
     return [name for name, each in group.tensors.items()
             if not group.is_training_state and len(each.shape) >= dimensions and each.is_float]

@@ -9,9 +9,9 @@ from . import tensors
 from .pickles import StandIn
 from .tensors import Tensor
 
-_DTYPES = {"f8": "float64", "f4": "float32", "f2": "float16", "i8": "int64", "i4": "int32",
-           "i2": "int16", "i1": "int8", "u8": "uint64", "u4": "uint32", "u2": "uint16",
-           "u1": "uint8", "b1": "bool", "c8": "complex64"}
+DTYPES = {"f8": "float64", "f4": "float32", "f2": "float16", "i8": "int64", "i4": "int32",
+          "i2": "int16", "i1": "int8", "u8": "uint64", "u4": "uint32", "u2": "uint16",
+          "u1": "uint8", "b1": "bool", "c8": "complex64"}
 
 
 def is_numpy(node: object) -> bool:
@@ -41,14 +41,18 @@ def _array(node: StandIn) -> Tensor | None:
     else:
         _, shape, kind, is_fortran, data = node.state
         order = "F" if is_fortran else "C"
-    if not isinstance(kind.args[0], str) or kind.args[0] not in _DTYPES:
+    if not isinstance(kind.args[0], str) or kind.args[0] not in DTYPES:
         return None     # texts and objects
-    dtype, shape, data = _DTYPES[kind.args[0]], tensors.numbers(shape), _bytes(data)
+    dtype, shape, data = DTYPES[kind.args[0]], tensors.numbers(shape), _bytes(data)
     if kind.state[1] not in ("<", "|") or order not in ("C", "F") or (
             len(data) != math.prod(shape) * tensors.WIDTHS[dtype]):
         raise ValueError
+    return of_bytes(dtype, shape, data, order == "F")
+
+
+def of_bytes(dtype: str, shape: tuple[int, ...], data: bytes, is_fortran: bool) -> Tensor:
     return Tensor(dtype, shape, lambda: [
-        data if order == "C" else tensors.as_array(data, dtype).reshape(shape[::-1]).T.tobytes()])
+        tensors.as_array(data, dtype).reshape(shape[::-1]).T.tobytes() if is_fortran else data])
 
 
 def tensor(node: Any) -> Tensor | None:

@@ -24,13 +24,16 @@ _MEASURE = _any_of(_MEASURES)
 # A loss may have a gradient, and a learned scalar none, so only its name shows a mere record.
 # Lightning keeps its records in `callbacks` and `loops`.
 RECORD = _any_of(_MEASURES + r"|(step|epoch|iter|iteration|update|token|sample|count|best|val|valid"
-                 r"|eval|test|callback|loop|result|log|seed|second|timestamp)s?|history|time"
+                 r"|eval|test|callback|loop|result|seed|second|timestamp)s?|history|time"
                  r"|elapsed|decay|version|scaler\._?scale")
 _SETTINGS = _any_of(r"(arg|config|cfg|hparam|hyper_?parameter|option|setting|flag)s?")
-_SAMPLES = _any_of(r"(sample|example|input|output|target|label|image|img|prompt|prediction|pred"
-                   r"|logit|feature|latent|observation|episode|transition|rollout|dataset|loader"
-                   r"|dataloader|sampler|cache|queue|row)s?|batch(es)?|noise|replay|buffer|memory"
-                   r"|data|obs|x|y|z")
+_DATA = (r"(sample|example|input|output|target|label|image|img|prompt|prediction|pred|logit|feature"
+         r"|latent|observation|episode|transition|rollout|dataset|loader|dataloader|sampler|cache"
+         r"|queue|row)s?|batch(es)?|noise|replay|buffer|memory|data|obs|x|y|z")
+_SAMPLES = _any_of(_DATA)
+# The last word of a key names the thing: `last_batch` is a batch, but `input_offset` is no input.
+_HEAD = re.compile(rf"(^|[^a-z])({_DATA}|train|logs?)(_state|_state_dict)?[-_\d]*(\.|$)",
+                   re.IGNORECASE)
 _STATISTIC = re.compile(
     r"(^|[^a-z])((mean|mu|std|stdev|stddev|sigma|var|variance|cov|covariance|median|min|max|scale"
     r"|shift|temperature|threshold|center|centroid|prototype|component|codebook)s?)[_\d.]*$",
@@ -64,5 +67,12 @@ def is_other_than_model(path: str) -> bool:
 
 def is_of_training(path: str) -> bool:
     """A record, a setting or samples."""
-    return not is_statistic(path) and any(
-        each.search(path) for each in (RECORD, _SETTINGS, _SAMPLES))
+    return not is_statistic(path) and any(each.search(path) for each in (RECORD, _SETTINGS, _HEAD))
+
+
+def may_be_samples(path: str) -> bool:
+    return bool(_SAMPLES.search(path))
+
+
+def is_measure(path: str) -> bool:
+    return bool(_MEASURE.search(path))

@@ -1,0 +1,86 @@
+"""Finds the numbers that belong to the model, in its save and in the files beside that."""
+from __future__ import annotations
+
+import posixpath
+from collections.abc import Collection, Mapping
+from typing import Any, NamedTuple
+
+from ...compress.needs import ExportError
+from . import choice
+from .saves import arrays, extras, tensors, words
+from .saves.tensors import Tensor
+from .source import NORMALIZER_BYTES_MAX, Source, naming
+
+READ = (".json", ".pt", ".pth", ".bin", ".ckpt", ".tar", choice.SUFFIX, *arrays.SUFFIXES)
+UNREAD_TEXT = ".csv", ".tsv", ".txt", ".yaml", ".yml"
+DOUBTS_MAX = 8
+
+
+class Beside(NamedTuple):
+    extras: dict[str, Tensor]       # what belongs to the model, but not to its state
+    left_out: list[str]             # as PATH or PATH:ENTRY
+
+
+def is_entry(name: str) -> bool:
+    """Of a name in `files`."""
+    return name.startswith(":")
+
+
+def _of_file(source: Source, path: str, own: extras.Shapes) -> tuple[dict[str, Tensor], bool]:
+    """Its numbers for the export, and whether it may have further ones."""
+    stem, suffix = posixpath.splitext(posixpath.basename(path))
+    size_bytes, is_named = source.copy.entries[path].size_bytes, words.may_be_normalizer(stem)
+    if size_bytes > NORMALIZER_BYTES_MAX:
+        return {}, words.is_statistic(stem)
+    if suffix in UNREAD_TEXT:
+        return {}, words.is_statistic(stem)
+    if not is_named and (suffix not in READ or words.is_of_training(stem)):
+        return {}, False
+    try:
+        found = extras.of_file(stem, source.numbers_in(path), own, suffix == ".json")
+        tensors.check(found.tensors, size_bytes)
+    except (ExportError, ValueError):
+        return {}, suffix in arrays.SUFFIXES or words.is_statistic(stem)
+    return found.tensors, bool(found.doubtful)
+
+
+def _chosen(saved: choice.Saved, doubtful: Mapping[str, Tensor], kept: Collection[str],
+            named: Collection[str]) -> dict[str, Tensor]:
+    chosen = {}
+    for entry in (each[1:] for each in named if is_entry(each)):
+        inside = [name for name in (*doubtful, *kept) if f"{name}.".startswith(f"{entry}.")]
+        if not inside:
+            raise ExportError(f"`files` of export.script names ':{entry}', but {saved.path} has no "
+                              "such numbers that may belong to the model")
+        chosen.update({name: doubtful[name] for name in inside if name in doubtful})
+    return chosen
+
+
+def beside(source: Source, saved: choice.Saved, taken: Mapping[str, Tensor], own: extras.Shapes,
+           options: Mapping[str, Any]) -> Beside:
+    """taken: the weights, unless export() has loaded them. own: the shapes of the model.
+
+    A doubt ends the export, unless the user has decided with `files`.
+    """
+    kept, rest, doubtful = extras.beside(source.groups_of(saved.path), taken, own)
+    kept.update(_chosen(saved, doubtful, kept, options.get("files", ())))
+    with naming(saved.path):
+        tensors.check(kept, source.saved_bytes(saved.path))
+    doubts = [f":{name}" for name in doubtful if name not in kept]
+    left_out = [f"{saved.path}:{entry}" for entry in rest] + [saved.path + each for each in doubts]
+    for path in choice.left_out(saved, {path: each for path, each in source.files.items()
+                                        if source.copy.entries[path].kind == "file"}):
+        numbers, is_doubtful = _of_file(source, path, own)
+        if not numbers.keys().isdisjoint(kept):
+            numbers, is_doubtful = {}, True
+        kept.update(numbers)
+        doubts += [path] * is_doubtful
+        left_out += [path] * (is_doubtful or not numbers)
+    if doubts and "files" not in options:
+        listed = ", ".join(f'"{each}"' for each in doubts[:DOUBTS_MAX])
+        raise ExportError(
+            f"the numbers of {choice.counted(doubts, 150)} beside the weights of {saved.path} may "
+            "belong to the model, as a normalizer does, or may be samples. To export them, let "
+            f'export.script return {{"files": [{listed}]}}. To leave them out, let it return '
+            '{"files": []}')
+    return Beside(kept, left_out)
