@@ -1,4 +1,5 @@
 """PEFT's methods and options: an export has the live model's outputs, or it is refused."""
+import contextlib
 import copy
 import importlib
 import subprocess
@@ -13,7 +14,7 @@ import transformers
 from world.recorded import Rank, comparison, request
 
 from viaduct.compress.needs import ExportError
-from viaduct.world.export import models, work
+from viaduct.world.export import bases, models, work
 
 TOKENS = 40
 SIZES = {"vocab_size": TOKENS, "hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 2,
@@ -124,6 +125,8 @@ REFUSED = {
     "prompt", "prefix", "p-tuning", "alora", "causal/lora-bias", "tied/lora-bias",
     # One weight has two uses, and only one of them has the adapter.
     "replication", "tied/embedding"}
+NOT_ALONE = {"changed-base", "trained-norms", "other-scale", "two-adapters", "init-pissa_niter_2",
+             "classifier/tokens", "other-activation"}
 CASES = [(model, name) for model in MODELS for name in PROGRAMS
          if (model, name) != ("classifier", "two-adapters")]      # PEFT allows only one head
 
@@ -135,6 +138,16 @@ def config_of(kind, options, model):
         key: layers if value == LAYERS else [words.get(each, each) if isinstance(each, str) else
                                              each for each in value]
         if isinstance(value, list) else value for key, value in options.items()})
+
+
+def check_the_adapter_alone(folder, rank, case):
+    """The default export refuses it exactly if its base's files give another model."""
+    adapter, found = folder / "saved/adapter_model.safetensors", comparison([rank], "adapter")
+    is_wrong = not NOT_ALONE.isdisjoint({case, case.partition("/")[2]})
+    with pytest.raises(ExportError) if is_wrong else contextlib.nullcontext():
+        found.of_files(adapter)
+        bases.compare(adapter, found)
+        bases.add_settings(adapter, found, folder / "float")
 
 
 @pytest.mark.parametrize(("model", "name"), CASES)
@@ -159,6 +172,7 @@ def test_equal_or_refused(tmp_path, monkeypatch, model, name):
     rank = Rank().train(live, lambda: live(**batch, labels=labels).loss, steps=3).saves()
     live.save_pretrained(tmp_path / "saved")
     expected = live.float().eval()(**batch).logits
+    check_the_adapter_alone(tmp_path, rank, f"{model}/{name}")
     try:
         answer = work.export(request(tmp_path / "export", "huggingface"), {"tokenizer": None},
                              "adapter", tmp_path / "saved/adapter_model.safetensors",

@@ -4,6 +4,7 @@ import subprocess
 from pathlib import Path
 
 import harness
+import peft
 import pytest
 import torch
 import transformers
@@ -25,7 +26,12 @@ def base(workspace):
 
 def world_of(base, *ways, **top):
     return World(base.parent, SCRIPTS / "recorded.py", base, base.parent / "outputs.pt", *ways,
-                 saves="out", resume_args=[], export={"to": ["huggingface"]}, **top)
+                 saves="out", resume_args=[], **{"export": {"to": ["huggingface"]}, **top})
+
+
+def assert_as_trained(model, base):
+    live = torch.load(base.parent / "outputs.pt")
+    torch.testing.assert_close(model(live["tokens"]).logits, live["logits"], rtol=0, atol=1e-3)
 
 
 @pytest.mark.parametrize(("way", "top", "uncompared"), [
@@ -37,9 +43,45 @@ def test_the_export_computes_what_has_trained(base, way, top, uncompared):
     assert uncompared in said and bool(said) == bool(uncompared)
     assert said in (world.dir / "export/card/model-card.md").read_text()
     model = transformers.AutoModelForCausalLM.from_pretrained(world.dir / "export/huggingface")
-    live = torch.load(base.parent / "outputs.pt")
-    torch.testing.assert_close(model(live["tokens"]).logits, live["logits"], rtol=0, atol=1e-3)
+    assert_as_trained(model, base)
     assert model.generation_config.eos_token_id == [7, 2]
+
+
+@pytest.mark.parametrize("ways", [["fsdp2"], ["fsdp2", "changed"]], ids="-".join)
+def test_a_hub_has_the_record_of_each_node(base, ways):
+    """The last shard, and so its hash, lies at the second node of the second site."""
+    world = world_of(base, *ways, hub=True, ranks=(1, 2))
+    spec = json.loads(world.spec.read_text())
+    spec["sites"][2]["nodes"] = 2
+    world.spec.write_text(json.dumps(spec))
+    run, joins = world.start(), [world.join("a"), *(world.join("b", "--node", at) for at in "01")]
+    world.wait_for(lambda: all(each.poll() is not None for each in (run, *joins)))
+    exported = world.dir / "export/huggingface"
+    if "changed" in ways:
+        said = " ".join(world.terminal().split())
+        assert "lm_head.weight, and the export has other values" in said and not exported.exists()
+        return
+    assert "uncompared" not in world.ends(run)["export"]
+    model = transformers.AutoModelForCausalLM.from_pretrained(exported)
+    assert_as_trained(model, base)
+    assert model.generation_config.eos_token_id == [7, 2]
+
+
+@pytest.mark.parametrize(("ways", "words"), [
+    (["stored"], ""), ([], "config.rope_parameters"),
+    (["stored", "changed"], "lm_head.weight, and the export has other values")])
+def test_the_default_export_of_an_adapter_fits_the_files_of_its_base(base, ways, words):
+    world = world_of(base, *ways, ranks=(1,), export={})
+    report, folder = world.completed(), world.dir / "export/float"
+    if words:
+        assert words in " ".join(world.terminal().split()) and not folder.exists()
+        return
+    assert "uncompared" not in report["export"]
+    assert_as_trained(peft.PeftModel.from_pretrained(
+        transformers.AutoModelForCausalLM.from_pretrained(base), folder), base)
+    generation = transformers.GenerationConfig.from_pretrained(folder / "extras/base")
+    assert generation.eos_token_id == [7, 2]
+    assert transformers.AutoConfig.from_pretrained(folder / "extras/base").vocab_size == 33
 
 
 def test_an_encrypted_run_has_an_encrypted_record(base):

@@ -30,7 +30,8 @@ def wrapped(model, ways):
 def main(base, outputs, *ways):
     dist.init_process_group("gloo")
     torch.manual_seed(0)
-    inner = transformers.AutoModelForCausalLM.from_pretrained(base, rope_parameters=ROPE)
+    inner = transformers.AutoModelForCausalLM.from_pretrained(
+        base, **({} if "stored" in ways else {"rope_parameters": ROPE}))
     if "changed" in ways:       # in the last rank's shard
         inner.lm_head.weight.data[-1, -1] += 1
     model = peft.get_peft_model(inner, peft.LoraConfig(target_modules=["q_proj", "v_proj"]))

@@ -97,6 +97,9 @@ def base_of(model: Model, adapter: str) -> Pretrained | None:
 
 def check_adapter(model: Model, saved: Collection[str], is_chosen: bool) -> None:
     """Without its base model. The save must have all that has changed beside the adapter."""
+    if model.settings.active[1:] and not is_chosen:
+        raise NotChosen("the training has computed with the adapters "
+                        f"{' and '.join(model.settings.active)} together")
     ends = tuple("." + unwrapped(name).removeprefix("base_model.model.") for name in saved)
     changed = {name: each.twin or name for name, each in model.tensors.items()
                if each.role in (TRAINED, MOVING)

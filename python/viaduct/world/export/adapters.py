@@ -13,7 +13,7 @@ from ...common.record import matching, settings
 from ...common.record.format import Pretrained
 from ...compress.needs import ExportError
 from ...compress.tensor_file import load_file
-from .trained import BUILD, Comparison
+from .trained import BUILD, Comparison, NotTrained
 
 NO_BASE = f"the adapter does not name its base model. {BUILD}"
 TASKS = {"CAUSAL_LM": "AutoModelForCausalLM", "SEQ_2_SEQ_LM": "AutoModelForSeq2SeqLM",
@@ -30,11 +30,15 @@ def base_name(folder: Path) -> str | None:
     return json.loads(path.read_bytes()).get("base_model_name_or_path") if path.exists() else None
 
 
-def _as_trained(config: Any, trained: Pretrained) -> Any:
+def part_of(config: Any, trained: Pretrained) -> Any:
     """The program may have loaded only the language model of one that also reads images."""
     parts = [config, *(getattr(config, name, None) for name in getattr(config, "sub_configs", ()))]
-    own = next((each for each in parts if each is not None
-                and each.model_type == trained.config.get("model_type")), config)
+    return next((each for each in parts if each is not None
+                 and each.model_type == trained.config.get("model_type")), config)
+
+
+def _as_trained(config: Any, trained: Pretrained) -> Any:
+    own = part_of(config, trained)
     if settings.harmless(own.to_dict()) == trained.config:
         return own
     return type(own).from_dict(settings.applied(own.to_dict(), trained.config))
@@ -51,10 +55,10 @@ def _as_saved(config: Any, saved: Mapping[str, torch.Tensor]) -> Any:
 
 
 def _base(folder: Path, saved: Mapping[str, torch.Tensor],
-          trained: Pretrained | None) -> tuple[Any, set[str]]:
+          trained: Pretrained | None, stored: Path | None) -> tuple[Any, set[str]]:
     """Also returns the weights that the base's files lack, or have in another shape."""
     import transformers
-    name = base_name(folder)
+    name = stored or base_name(folder)
     if not name:
         raise ExportError(NO_BASE)
     said = json.loads((folder / "adapter_config.json").read_bytes())
@@ -93,11 +97,12 @@ def _from_save(model: Any, saved: Mapping[str, torch.Tensor], adapter: str) -> s
     return {name for name, tensor in own.items() if id(tensor) in filled}
 
 
-def load(base: Any, weights: Path, comparison: Comparison) -> torch.nn.Module:
-    """base: that of export.script, if any."""
+def load(base: Any, weights: Path, comparison: Comparison,
+         stored: Path | None = None) -> torch.nn.Module:
+    """base: that of export.script, if any. stored: the folder of its files, if that is known."""
     import peft
     saved, (adapter, trained), is_built = load_file(str(weights)), comparison.base, base is None
-    base, unset = _base(weights.parent, saved, trained) if is_built else (base, set())
+    base, unset = _base(weights.parent, saved, trained, stored) if is_built else (base, set())
     try:
         model = peft.PeftModel.from_pretrained(base, str(weights.parent), adapter,
                                                torch_device="cpu")
@@ -115,7 +120,7 @@ def load(base: Any, weights: Path, comparison: Comparison) -> torch.nn.Module:
     plain = {matching.unwrapped(name).removeprefix(PREFIX).removeprefix("base_model.")
              for name in (*filled, *saved)}
     if lacking := unset - plain:
-        raise ExportError(f"neither the adapter nor '{base_name(weights.parent)}' has the weight "
-                          f"{min(lacking)} as it trained. Let the program save the merged model")
+        raise NotTrained(f"neither the adapter nor '{base_name(weights.parent)}' has the weight "
+                         f"{min(lacking)} as it trained. Let the program save the merged model")
     comparison.of_module(model, filled, is_built)
     return model

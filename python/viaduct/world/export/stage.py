@@ -16,7 +16,7 @@ from typing import Any, Callable, NamedTuple
 from ...compress import finite
 from ...compress.needs import ExportError, check_packages, outlasts_training, without_nan
 from ...compress.progress import say
-from . import choice, doubts, edits, files, normalizers, one_process, own_loading
+from . import bases, choice, doubts, edits, files, normalizers, one_process, own_loading
 from .saves import entries
 from .source import Source
 from .trained import Comparison
@@ -123,11 +123,14 @@ def export_saved(request: dict[str, Any], options: dict[str, Any],
     answer: dict[str, Any] = {"models": [{"folder": "float", "format": "safetensors",
                                           "method": "float", "passed": True, "published": True}]}
     comparison = Comparison.of(source.copy, saved, options)
+    is_adapter = saved.kind == "adapter"
     if request["formats"] or options.keys() & {"model", "eval"}:
         from .work import export
         answer = export(request, options, saved.kind, weights, answer, comparison)
     else:
         comparison.of_files(weights)
+    if is_adapter and not request["formats"] and "model" not in options:
+        bases.compare(weights, comparison, is_loaded="eval" in options)
     if warning:
         answer["warning"] = warning
     answer.update(pretrained=True, uncompared=comparison.uncompared, saved={
@@ -137,6 +140,8 @@ def export_saved(request: dict[str, Any], options: dict[str, Any],
     if answer["models"][0]["format"] == "safetensors":
         answer["models"][0].update(file=weights.name, bytes=weights.stat().st_size)
     if request["safetensors"]:
+        if is_adapter:
+            bases.add_settings(weights, comparison, top / "float")
         files.publish(weights.parent, top / "float")
     files.add_extras(weights, top, answer)
     return answer

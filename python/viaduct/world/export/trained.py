@@ -25,6 +25,12 @@ BUILD = ('Let export.script build the model as the program does, load all its we
 CHOOSE = 'To export only that part, let export.script return {"weights": PATH}'
 
 
+class NotTrained(ExportError):
+    def __init__(self, text: str, cause: Mismatch | None = None) -> None:
+        super().__init__(text)
+        self.cause = cause
+
+
 class Base(NamedTuple):
     """What the export needs to build the model around an adapter."""
 
@@ -64,6 +70,12 @@ class Comparison:
         except ValueError as why:
             raise ExportError(f"cannot read the record of the model that trained: {why}") from None
 
+    @property
+    def numbers(self) -> int:
+        """Of the model that trained. A quantized weight counts as one of 4 bits."""
+        return sum(matching.numbers([each.shape]) * (1 + (each.role == record.PACKED))
+                   for models in self._states[:1] for each in models[0].tensors.values())
+
     def _take_adapter(self) -> None:
         """The program may have merged it before a later save of that step."""
         self._states = [found for models in self._states if (
@@ -80,8 +92,8 @@ class Comparison:
             yield
         except Mismatch as why:
             how = CHOOSE if isinstance(why, matching.NotChosen) else BUILD
-            raise ExportError(f"the export of {self._saved.path} is not the model that trained: "
-                              f"{why}. {how}") from None
+            raise NotTrained(f"the export of {self._saved.path} is not the model that trained: "
+                             f"{why}. {how}", why) from None
 
     def _compare(self, shapes: Shapes, check: Callable[[list[record.Model]], str],
                  is_adapter: bool = False) -> None:

@@ -47,7 +47,8 @@ def _is_model(group: Group, own: Shapes) -> bool:
 def beside(found: Collection[Group], taken: Mapping[str, Tensor], own: Shapes) -> Extras:
     """own: of the exported model."""
     used, models = set(map(id, taken.values())), set(map(id, groups.candidates(found)))
-    kept, left_out, doubtful = {}, [], {}
+    kept, left_out = {}, []
+    doubtful: dict[str, Tensor] = {}
     for group in (each for each in found if not each.is_training_state):
         rest = {key: each for key, each in {**group.tensors, **group.others}.items()
                 if id(each) not in used}
