@@ -20,6 +20,7 @@ from statistics import median
 
 import numpy
 import onnxruntime
+import psutil
 import torch
 import torchvision
 
@@ -45,6 +46,19 @@ def per_second(ask: Callable[[], object], seconds: float) -> float:
     began_s = time.monotonic()
     with ThreadPoolExecutor(CLIENTS) as clients:
         return sum(clients.map(client, range(CLIENTS))) / (time.monotonic() - began_s)
+
+
+def cpu_seconds(server: psutil.Process) -> float:
+    """Of the clients, and of all processes of the server."""
+    return time.process_time() + sum(sum(each.cpu_times()[:2]) for each in server.children(True))
+
+
+def measured(ask: Callable[[], object], seconds: float,
+             server: psutil.Process) -> tuple[float, float]:
+    """Requests per second, and the CPU time of one in ms, which other programs disturb less."""
+    began_s, used_s = time.monotonic(), cpu_seconds(server)
+    rate = per_second(ask, seconds)
+    return rate, 1e3 * (cpu_seconds(server) - used_s) / (rate * (time.monotonic() - began_s))
 
 
 def directly(file: Path) -> Callable[[], object]:
@@ -79,6 +93,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=4)
     given = parser.parse_args()
     os.environ["ORT_DISABLE_TELEMETRY"] = "1"
+    os.environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     with tempfile.TemporaryDirectory() as folder, hide_servers():
         work = Path(folder)
         torch.onnx.export(torchvision.models.resnet18().eval(), (torch.zeros(2, 3, 224, 224),),
@@ -94,11 +109,13 @@ def main() -> None:
             ways = {"direct": directly(work / "model.onnx"),
                     "binary": over_http(served.address, True),
                     "json": over_http(served.address, False)}
-            turns = [{name: per_second(ask, given.seconds) for name, ask in ways.items()}
+            server = psutil.Process(served.process.pid)
+            turns = [{name: measured(ask, given.seconds, server) for name, ask in ways.items()}
                      for _ in range(given.turns)]
     for name in ways:
-        ratios = sorted(round(turn[name] / turn["direct"], 3) for turn in turns)
-        print(json.dumps({"way": name, "per_s": round(median(turn[name] for turn in turns), 1),
+        ratios = sorted(round(turn[name][0] / turn["direct"][0], 3) for turn in turns)
+        per_s, cpu_ms = (round(median(turn[name][at] for turn in turns), 1) for at in (0, 1))
+        print(json.dumps({"way": name, "per_s": per_s, "cpu_ms": cpu_ms,
                           "ratio": median(ratios), "ratios": ratios}))
 
 

@@ -1,10 +1,12 @@
 """Damaged requests to the built-in servers: each is refused with a text, or keeps a rule."""
+import json
+
 import numpy
 import pytest
 from fuzz.damage import feed, forms
 
-from viaduct.serve.builtin import tensor_protocol, text_protocol
-from viaduct.serve.builtin.fields import RequestError
+from viaduct.serve.builtin import number_lists, tensor_protocol, text_protocol
+from viaduct.serve.builtin.fields import RequestError, parse
 from viaduct.serve.builtin.tensor_protocol import Signature, Slot
 
 SIGNATURE = Signature([Slot("x", "FP32", (-1, 2)), Slot("n", "INT64", (-1,))],
@@ -26,6 +28,28 @@ def test_tensors():
         assert tensor_protocol.encode(asked, {"y": x}, SIGNATURE, {}, ["a", "b"])[0]
 
     feed(forms(TENSORS, 1), target, RequestError)
+
+
+@pytest.mark.parametrize("data", [[0.5, -2, 1e-3, 4], [[0.5, -2], [1e-3, 4]]])
+def test_arrays_give_the_values_and_the_refusals_of_lists(monkeypatch, data):
+    request = {"id": "[", "inputs": [
+        {"name": "x", "datatype": "FP32", "shape": [2, 2], "data": data},
+        {"name": "n", "datatype": "INT64", "shape": [2], "data": [1, 2]}]}
+    text = json.dumps(request).encode()
+    assert isinstance(number_lists.parse_request(text, len(text))["inputs"][0]["data"],
+                      numpy.ndarray)
+
+    def outcome(text, parser):
+        monkeypatch.setattr(tensor_protocol, "parse_request", parser)
+        try:
+            inputs = tensor_protocol.decode(text, None, SIGNATURE).inputs
+        except RequestError as why:
+            return str(why)
+        return {name: each.tolist() for name, each in inputs.items()}
+
+    for each in text, *forms(request, 4):
+        assert outcome(each, number_lists.parse_request) == outcome(
+            each, lambda body, _: parse(body)), each
 
 
 @pytest.mark.parametrize("fields", [{"messages": MESSAGES}, {"prompt": "x", "logprobs": 0}])

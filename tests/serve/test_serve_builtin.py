@@ -108,6 +108,8 @@ def test_the_client_of_triton_gets_scores_and_names(served):
     ({"data": [0.5]}, "has 1 values"),
     ({"data": [[0.5] * 56] * 14}, "do not have its shape"),
     ({"data": [[0.5] * 27, [0.5] * 29] * 14}, "do not have its shape"),
+    ({"data": [0.5] * 783 + [[0.5]]}, "must be numbers"),
+    ({"data": [1e39] * 784}, "must be numbers"),
     ({"data": [None] * 784}, "must be numbers"),
     ({"datatype": "BYTES"}, "must have the datatype FP32"),
     ({"parameters": {"shared_memory_region": "x"}}, "does not support")])
@@ -156,4 +158,4 @@ def test_one_message_names_all_that_is_missing(served, workspace):
     venv.create(workspace / "empty", symlinks=True)
     told = served.models("serve", "small", "--listen", "127.0.0.1:0", "serve.gpus=0", code=4, env={
         "PATH": f"{workspace}/empty/bin{os.pathsep}{os.defpath}"}).stderr
-    assert "-m pip install aiohttp orjson prometheus_client numpy onnxruntime\n" in told
+    assert "-m pip install aiohttp orjson prometheus_client pysimdjson numpy onnxruntime\n" in told

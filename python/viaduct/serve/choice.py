@@ -38,7 +38,8 @@ def server_for(version: Version, settings: Settings) -> Server:
 def require(version: Version, settings: Settings, proxy_packages: Sequence[str] = ()) -> Server:
     """Raises one error that names all that is missing."""
     server, lacks = server_for(version, settings), []
-    packages = [name for name in dict.fromkeys([*proxy_packages, *server.packages])
+    packages = [servers.PIP_NAMES.get(name, name)
+                for name in dict.fromkeys([*proxy_packages, *server.packages])
                 if importlib.util.find_spec(name) is None]
     if packages:
         lacks.append(f"this Python lacks {', '.join(packages)}; install: "

@@ -39,10 +39,12 @@ VLLM = Server("vLLM", "vllm", "pip install vllm, or add gguf to export.to for ll
               _VLLM_IMAGE, _VLLM_IMAGE, "vllm")
 BY_FORMAT = {"onnx": TRITON, "gguf": LLAMA, "huggingface": VLLM, "compressed-tensors": VLLM}
 WEB_PACKAGES = ("aiohttp", "orjson", "prometheus_client")
+_SERVER_PACKAGES = (*WEB_PACKAGES, "simdjson", "numpy")
+PIP_NAMES = {"simdjson": "pysimdjson"}      # where they differ from those of the modules
 BUILTIN = {"onnx": Server("ONNX Runtime", "ONNX Runtime",
-                          packages=(*WEB_PACKAGES, "numpy", "onnxruntime")),
+                          packages=(*_SERVER_PACKAGES, "onnxruntime")),
            "huggingface": Server("transformers", "transformers",
-                                 packages=(*WEB_PACKAGES, "numpy", "torch", "transformers"))}
+                                 packages=(*_SERVER_PACKAGES, "torch", "transformers"))}
 
 # Telemetry, and downloads that a registered version never needs.
 ENVIRONMENT = {"ORT_DISABLE_TELEMETRY": "1", "VLLM_NO_USAGE_STATS": "1", "DO_NOT_TRACK": "1",

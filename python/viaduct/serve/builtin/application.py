@@ -1,6 +1,7 @@
 """What the proxy and all model servers share."""
 from __future__ import annotations
 
+import ctypes
 import logging
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -13,6 +14,8 @@ from .fields import RequestError
 
 BACKLOG = 1024
 STOP_S = 10     # for open requests
+M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3
+KEPT_BYTES = 32 << 20
 
 
 def json_response(value: Any, status: int = 200) -> web.Response:
@@ -80,8 +83,17 @@ def model_server() -> web.Application:
     return app
 
 
+def _keep_buffers() -> None:
+    """glibc would return a request's buffers to the kernel, and the next one would fault on each
+    page again."""
+    if mallopt := getattr(ctypes.CDLL(None), "mallopt", None):
+        mallopt(M_MMAP_THRESHOLD, KEPT_BYTES)
+        mallopt(M_TRIM_THRESHOLD, 2 * KEPT_BYTES)
+
+
 def run(app: web.Application, host: str, port: int) -> None:
     """Until SIGTERM. A client that leaves cancels its request."""
     logging.basicConfig(level=logging.WARNING)
+    _keep_buffers()
     web.run_app(app, host=host, port=port, backlog=BACKLOG, shutdown_timeout=STOP_S, print=None,
                 access_log=None, handler_cancellation=True)

@@ -11,7 +11,8 @@ from typing import Any, NamedTuple
 import numpy
 import orjson
 
-from .fields import RequestError, checked, number, only, optional, parse
+from .fields import RequestError, checked, number, only, optional
+from .number_lists import parse_request
 
 MOST_SAMPLES = 64       # of one request, as in Triton's configuration
 MOST_DIMENSIONS = 16
@@ -71,18 +72,28 @@ class Request:
     id: str | None
 
 
-def _from_json(values: list[Any], dtype: numpy.dtype, shape: list[int], name: str) -> numpy.ndarray:
+def _flat(values: Any, dtype: numpy.dtype, shape: list[int], name: str) -> numpy.ndarray:
     """The module array takes only numbers. numpy would turn null into NaN, and cut 1.5 to 1."""
     row_counts = {math.prod(shape[:depth]) for depth in range(len(shape) + 1)}
+    unlike = RequestError(f"the nested lists of input '{name}' do not have its shape")
+    if isinstance(values, numpy.ndarray):
+        if any(math.prod(values.shape[:depth]) not in row_counts
+               for depth in range(1, values.ndim)):
+            raise unlike
+        return values.ravel()
+    checked(values, list, f"the data of input '{name}'")
+    while values and type(values[0]) is list:
+        if len(values) not in row_counts or len(set(map(len, values))) > 1:
+            raise unlike
+        values = list(itertools.chain.from_iterable(values))
+    code = {"f": "d", "b": "B"}.get(dtype.kind, dtype.char)
+    return numpy.frombuffer(array.array(code, values), code)
+
+
+def _from_json(values: Any, dtype: numpy.dtype, shape: list[int], name: str) -> numpy.ndarray:
     try:
-        while values and type(values[0]) is list:
-            if len(values) not in row_counts or len(set(map(len, values))) > 1:
-                raise RequestError(f"the nested lists of input '{name}' do not have its shape")
-            values = list(itertools.chain.from_iterable(values))
-        code = {"f": "d", "b": "B"}.get(dtype.kind, dtype.char)
-        wide = numpy.frombuffer(array.array(code, values), code)
         with numpy.errstate(over="raise"):
-            return wide.astype(dtype)
+            return _flat(values, dtype, shape, name).astype(dtype)
     except (TypeError, OverflowError, FloatingPointError):
         raise RequestError(f"the data of input '{name}' must be numbers that fit "
                            f"{DATATYPES[dtype]}") from None
@@ -116,8 +127,7 @@ def _input(entry: dict[str, Any], slot: Slot, signature: Signature,
     only(parameters, ["binary_data_size"])
     size_bytes = optional(parameters, "binary_data_size", int)
     if size_bytes is None:
-        values = _from_json(checked(entry.get("data"), list, f"the data of input '{name}'"), dtype,
-                            shape, name)
+        values = _from_json(entry.get("data"), dtype, shape, name)
         if values.size != count:
             raise RequestError(f"input '{name}' has {values.size} values, but its shape has "
                                f"{count}")
@@ -150,7 +160,7 @@ def decode(body: bytes, header_length: str | None, signature: Signature) -> Requ
     length = str(len(body)) if header_length is None else header_length
     if not (length.isdecimal() and len(length) < 20 and int(length) <= len(body)):
         raise RequestError("Inference-Header-Content-Length must be the size of the JSON in bytes")
-    fields, rest = parse(memoryview(body)[:int(length)]), memoryview(body)[int(length):]
+    fields, rest = parse_request(body, int(length)), memoryview(body)[int(length):]
     slots, entries = {slot.name: slot for slot in signature.inputs}, _named(fields, "inputs")
     needed = [slot.name for slot in signature.inputs if not slot.optional]
     if not set(needed) <= entries.keys() <= slots.keys():
