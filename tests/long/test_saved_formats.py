@@ -17,14 +17,15 @@ from viaduct.world.export.saves.entries import Layout
 from viaduct.world.export.source import Source
 
 BEGINS = """
-import os, torch, torch.distributed as dist
+import functools, os, torch, torch.distributed as dist
 from torch import nn
 dist.init_process_group("gloo")
 torch.manual_seed(0)
 os.makedirs("out", exist_ok=True)
 model = nn.Sequential(nn.Linear(5, 7), nn.Linear(7, 3))
+optimizer_of = functools.cache(lambda model: torch.optim.AdamW(model.parameters()))
 def step():
-    optimizer = torch.optim.AdamW(model.parameters())
+    optimizer = optimizer_of(model)
     model(torch.ones(2, model[0].in_features)).sum().backward()
     optimizer.step()
     return optimizer
@@ -43,10 +44,16 @@ step()
 torch.save(model.state_dict(), "wanted.pt")
 torch.save({"model": model.state_dict(), "mean": 0.5}, "out/last.pt")
 """
-COPIES = """
-import shutil
-step()
-shutil.copytree("../../trained", "out", dirs_exist_ok=True)
+PRETRAINED = """
+import transformers
+model = transformers.GPT2LMHeadModel(transformers.GPT2Config(
+    vocab_size=16, n_embd=8, n_layer=1, n_head=2, architectures=["GPT2LMHeadModel"])).eval()
+tokens, optimizer = torch.arange(8)[None], torch.optim.AdamW(model.parameters())
+model(tokens, labels=tokens).loss.backward()
+optimizer.step()
+model.config.save_pretrained("out")
+torch.save(model.state_dict(), "out/pytorch_model.bin")
+torch.save(model(tokens).logits, "wanted.pt")
 """
 NORMALIZER = """
 import safetensors.torch
@@ -110,15 +117,11 @@ def test_a_file_of_several_pieces(workspace, tools, monkeypatch, is_encrypted):
 
 
 def test_a_pickle_beside_a_config_becomes_a_folder_of_transformers(workspace):
-    model = transformers.GPT2LMHeadModel(transformers.GPT2Config(
-        vocab_size=16, n_embd=8, n_layer=1, n_head=2, architectures=["GPT2LMHeadModel"])).eval()
-    model.config.save_pretrained(workspace / "trained")
-    torch.save(model.state_dict(), workspace / "trained/pytorch_model.bin")
-    world = world_of(workspace, COPIES.replace("../..", str(workspace)))
+    world = world_of(workspace, PRETRAINED)
     world.completed()
     found = transformers.AutoModelForCausalLM.from_pretrained(world.dir / "export/float")
-    tokens = torch.arange(8)[None]
-    assert torch.equal(found(tokens).logits, model(tokens).logits)
+    assert torch.equal(found(torch.arange(8)[None]).logits,
+                       torch.load(world.site("a") / "wanted.pt"))
 
 
 def test_equal_saves_are_one_model_and_later_predictions_are_none(workspace):
