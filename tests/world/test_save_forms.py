@@ -273,7 +273,8 @@ def test_the_state_and_the_records_of_a_training_raise_no_doubt(out):
     rest = {"adam": optimizer.state_dict(), "global_step": 9, "best_f1": 0.5, "losses": [0.5, 0.4],
             "generators": [torch.get_rng_state(), numpy.random.get_state(), random.getstate()],
             "plan": torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 9).state_dict(),
-            "fixed_noise": torch.ones(2, 4), "replay_buffer": {"rewards": numpy.ones(9)}}
+            "fixed_noise": torch.ones(2, 4), "fixed (z)": torch.ones(4),
+            "replay_buffer": {"rewards": numpy.ones(9)}}
     torch.save({"model": model.state_dict(), **rest}, out.path / "last.pt")
     others = {"resume.pt": rest, "old.pt": net().state_dict(), "args.json": {"betas": [0.9, 0.99]},
               "curves.json": {"loss": [0.5, 0.4], "f1": [0.1, 0.2]}, "classes.json": {"cat": 0},

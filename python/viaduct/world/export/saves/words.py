@@ -32,7 +32,7 @@ _DATA = (r"(sample|example|input|output|target|label|image|img|prompt|prediction
          r"|queue|row)s?|batch(es)?|noise|replay|buffer|memory|data|obs|x|y|z")
 _SAMPLES = _any_of(_DATA)
 # The last word of a key names the thing: `last_batch` is a batch, but `input_offset` is no input.
-_HEAD = re.compile(rf"(^|[^a-z])({_DATA}|train|logs?)(_state|_state_dict)?[-_\d]*(\.|$)",
+_HEAD = re.compile(rf"(^|[^a-z])({_DATA}|train|logs?)(_state|_state_dict)?[^a-z.]*(\.|$)",
                    re.IGNORECASE)
 _STATISTIC = re.compile(
     r"(^|[^a-z])((mean|mu|std|stdev|stddev|sigma|var|variance|cov|covariance|median|min|max|scale"
