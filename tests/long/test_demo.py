@@ -1,5 +1,6 @@
 """`make demo` does what it prints, and ends all its processes if it is interrupted or fails."""
 import contextlib
+import math
 import os
 import re
 import shutil
@@ -13,7 +14,7 @@ import pytest
 import torch
 
 EXAMPLE = harness.ROOT / "jobs/examples/classifier"
-DEMO_S = 1200
+DEMO_S, IMAGES = 1200, 60_000
 
 
 class Demo:
@@ -79,7 +80,9 @@ def test_the_claims_hold_in_the_files(demo, workspace):
                                weights_under_torchrun(workspace / "plain"), rtol=0, atol=0)
 
     recovered = harness.report(demo.run / "recovery")
-    assert recovered["samples"] == recovered["steps"] * 2 * 128       # both sites, in each step
+    # Both sites, in each step. The last batch of an epoch is short.
+    epochs, steps = divmod(recovered["steps"], math.ceil(IMAGES / (2 * 128)))
+    assert recovered["samples"] == epochs * IMAGES + steps * 2 * 128
     served = recovered["export"]["served"]
     assert served["passed"] and served["trained_score"] == trained["final"]["eval_accuracy"] > 0.9
     promoted = demo.folder / "onprem/models/store/clothes/1/model.onnx"
