@@ -57,9 +57,11 @@ group_torch() {
 # For `make demo`: the packages of the extras `export` and `serve`, and one of `shrink`.
 group_export() {
     need torch
-    install --no-warn-conflicts onnx onnxscript onnxruntime aiohttp orjson prometheus-client
+    install --no-warn-conflicts onnx onnxscript onnxruntime aiohttp orjson pysimdjson \
+        prometheus-client
     install --no-deps torch-pruning
-    imports 'onnx, onnxscript, onnxruntime, aiohttp, orjson, prometheus_client, torch_pruning'
+    imports 'onnx, onnxscript, onnxruntime, aiohttp, orjson, simdjson, prometheus_client'
+    imports torch_pruning
 }
 
 group_models() {
