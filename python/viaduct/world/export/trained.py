@@ -25,6 +25,12 @@ BUILD = ('Let export.script build the model as the program does, load all its we
 CHOOSE = 'To export only that part, let export.script return {"weights": PATH}'
 
 
+class NotTrained(ExportError):
+    def __init__(self, text: str, cause: Mismatch | None = None) -> None:
+        super().__init__(text)
+        self.cause = cause
+
+
 class Base(NamedTuple):
     """What the export needs to build the model around an adapter."""
 
@@ -41,7 +47,10 @@ def read(copy: stored.Copy) -> Iterator[record.Record]:
 
 
 class Comparison:
-    """uncompared: a sentence for the card, or nothing if all was compared."""
+    """uncompared: a sentence for the card, or nothing if all was compared.
+
+    has_all_shapes: of_shapes() has found each tensor of the model that trained.
+    """
 
     def __init__(self, records: Collection[record.Record], saved: Saved,
                  options: Collection[str] = (), is_as_given: bool = False) -> None:
@@ -50,7 +59,7 @@ class Comparison:
         self._is_chosen = "weights" in options or "model" in options
         self._states, self._parts = ranks.join(list(records), saved.written.step)
         self.uncompared = "" if self._states else NOTHING.format("the save has no record of it")
-        self.base = Base()
+        self.base, self.has_all_shapes = Base(), False
         if saved.kind == "adapter":
             self._take_adapter()
 
@@ -60,6 +69,12 @@ class Comparison:
             return cls(list(read(copy)), saved, options, options.get("weights") is False)
         except ValueError as why:
             raise ExportError(f"cannot read the record of the model that trained: {why}") from None
+
+    @property
+    def numbers(self) -> int:
+        """Of the model that trained. A quantized weight counts as one of 4 bits."""
+        return sum(matching.numbers([each.shape]) * (1 + (each.role == record.PACKED))
+                   for models in self._states[:1] for each in models[0].tensors.values())
 
     def _take_adapter(self) -> None:
         """The program may have merged it before a later save of that step."""
@@ -77,8 +92,8 @@ class Comparison:
             yield
         except Mismatch as why:
             how = CHOOSE if isinstance(why, matching.NotChosen) else BUILD
-            raise ExportError(f"the export of {self._saved.path} is not the model that trained: "
-                              f"{why}. {how}") from None
+            raise NotTrained(f"the export of {self._saved.path} is not the model that trained: "
+                             f"{why}. {how}", why) from None
 
     def _compare(self, shapes: Shapes, check: Callable[[list[record.Model]], str],
                  is_adapter: bool = False) -> None:
@@ -125,6 +140,7 @@ class Comparison:
                     raise Mismatch(difference)
             if matching.lacking(part, shapes, [record.FROZEN]):
                 return "its frozen weights, which are not in this export"
+            self.has_all_shapes = not matching.lacking(part, shapes, [record.BUFFER])
             return _left_out(part)
 
         self._compare(shapes, check, self._saved.kind == "adapter")
