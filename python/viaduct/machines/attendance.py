@@ -48,21 +48,22 @@ class Attendance:
                 host.check()
             time.sleep(LOOK_S)
 
-    def _prepare(self, start: Start) -> dict[str, Any] | None:
+    def _prepare(self, start: Start, name: str) -> dict[str, Any] | None:
         """Once for each start, so that no file changes below the ranks."""
         machine, site = self._machine, self._machine.site
-        name = f"{start.name}-{self._records.id}-{site}"
-        ready = self._hosts[0].ask("prepare.ready", {"folder": machine.folder, "run": name})
-        if site not in start.sites or (ready and ready["start"] == start.id):
-            return ready        # a site that `apply` has removed must still hear of that
+        if machine.prepared_for == start.id or site not in start.sites:
+            ready = self._hosts[0].ask("prepare.ready", {"folder": machine.folder, "run": name})
+            if ready or site not in start.sites:    # which must still hear of its removal
+                return ready
         work = Preparation(self._hosts, Cargo(self._run.program, start, self._given), start,
                            self._given, site, name, self._tick, self._say)
-        work.run()
+        if work.ready and work.ready["start"] == start.id:      # by an earlier relay
+            return work.ready
         copy = fetched_copy(self._records, site)
-        if copy and order(copy) > order(self._run.newest_copy()):
-            work.seed(Path(copy["path"]))
+        is_newer = copy and order(copy) > order(self._run.newest_copy())
+        ready = work.run(Path(copy["path"]) if copy and is_newer else None)
         self._say(f"{', '.join(machine.hosts)} is prepared, in {work.run_folder}")
-        return work.finish()
+        return ready
 
     def _secrets(self, start: Start) -> dict[str, Any]:
         keys = [*filter(None, [start.key]), *start.old_keys]
@@ -92,7 +93,9 @@ class Attendance:
         """Returns how the site has ended, as remote/attend.py tells it. None: the run has moved on
         to another start or another address."""
         run, machine = self._run, self._machine
-        ready = self._prepare(start)
+        name = f"{start.name}-{self._records.id}-{machine.site}"
+        ready = self._prepare(start, name)
+        machine.prepared_for = start.id
         self.wait_while(lambda: run.start is start and not (
             ready and run.is_live and run.gateway and not start.is_queued))
         gateway = run.gateway

@@ -40,10 +40,10 @@ class Package:
 
 def _present_rows(info: Path) -> Iterator[list[str]]:
     """RECORD, with the present hash of each Python file that somebody has edited."""
-    installed_ns = (info / "RECORD").stat().st_mtime_ns
+    installed_ns, folder = (info / "RECORD").stat().st_mtime_ns, str(info.parent)
     for name, digest, size in recorded_files(info):
-        path = os.path.join(info.parent, name)
         if name.endswith(".py"):
+            path = f"{folder}/{name}"
             try:
                 if os.stat(path).st_mtime_ns > installed_ns:
                     found = hashlib.sha256(Path(path).read_bytes()).digest()

@@ -43,7 +43,7 @@ class Preparation:
         self.surveys = [self._host.ask("prepare.survey", {**self._question, "files": files}),
                         *(host.ask("prepare.survey", self._question) for host in hosts[1:])]
         self._found = self.surveys[0]
-        self._root = self._found["root"]
+        self._root, self.ready = self._found["root"], self._found["ready"]
         self.run_folder = f"{self._root}/{run}"
         self.python = f"{self._root}/{cargo.environment}/bin/python" if cargo.environment else None
         self.rsync = self._found["rsync"] or f"{self._root}/{cargo.rsync.part}/bin/rsync"
@@ -70,7 +70,7 @@ class Preparation:
         sizes += [file.size_bytes for folder in cargo.files for file in self._missing(folder)]
         if cargo.environment and self._lacks(cargo.environment):
             sizes.append(cargo.parts[cargo.environment])
-        if start.saves and not self._found["ready"]:        # the folder, and one copy of it
+        if start.saves and not self.ready:        # the folder, and one copy of it
             sizes.append(2 * _folder_bytes(Path(start.folder, start.saves)))
         return fitness.Needs(
             platform.machine(), max((kit.oldest_glibc() for kit in self._kits()), default=(2,)),
@@ -148,42 +148,14 @@ class Preparation:
                                                if path.name not in scripts], f"{folder}/bin")
         self._host.ask("prepare.finish_environment", {"folder": folder, "scripts": scripts})
 
-    def run(self) -> None:
-        """Skips each step that is done. Call finish() afterwards."""
-        if faults := self.faults():
-            raise Failed(". ".join(f"{fault}; {remedy}" for fault, remedy in faults))
-        cargo, kits = self._cargo, self._kits()
-        run = os.path.relpath(self.run_folder, self._root)
-        self._host.ask("prepare.make_folders", {
-            "root": self._root,
-            "folders": [run, "environments", *cargo.files, *(kit.part for kit in kits)]})
-        for kit in kits:
-            self._send_kit(kit)
-        if cargo.uv and self._lacks(cargo.environment):
-            folder = f"{self._root}/{cargo.environment}"
-            self._copy_packages(folder, self._download(folder, cargo.uv))
-        for folder, what in zip(cargo.files, ("the inputs", "your own packages")):
-            self.transfers.send(what, self._missing(folder), f"{self._root}/{folder}")
-        self._host.ask("prepare.settle", {
-            "folder": self.run_folder, "build": f"{self._root}/{cargo.viaduct.part}",
-            "python": self.python, "cache": f"{self._root}/{cargo.cache}",
-            "inputs": [file.name for file in cargo.inputs],
-            "own": [file.name for file in cargo.own]})
+    def _seed(self, copy: Path) -> None:
+        target = f"{self._question['run']}/site/ckpt/{self._site}/{copy.name}"
+        self._host.ask("prepare.make_folders", {"root": self._root, "folders": [target]})
+        self.transfers.send(f"the checkpoint {copy.name}",
+                            [File.at(copy, name) for name in os.listdir(copy)
+                             if (copy / name).is_file()], f"{self._root}/{target}")
 
-    def seed(self, copy: Path) -> None:
-        """Gives a new machine the checkpoint that only an earlier one had."""
-        if not self._found["ready"]:
-            target = f"{self._question['run']}/site/ckpt/{self._site}/{copy.name}"
-            self._host.ask("prepare.make_folders", {"root": self._root, "folders": [target]})
-            self.transfers.send(f"the checkpoint {copy.name}",
-                                [File.at(copy, name) for name in os.listdir(copy)
-                                 if (copy / name).is_file()], f"{self._root}/{target}")
-
-    def finish(self) -> dict[str, Any]:
-        """Returns what prepare.ready finds from now on."""
-        ready = {"start": self._start.id, "folder": self.run_folder, "python": self.python,
-                 "rsync": self.rsync, "build": self._cargo.viaduct.part}
-        self._host.ask("prepare.mark_ready", {"folder": self.run_folder, "content": ready})
+    def _check_shared(self, ready: dict[str, Any]) -> None:
         question = {key: self._question[key] for key in ("folder", "run")}
         for host in self._hosts[1:]:
             until = time.monotonic() + SHARED_S
@@ -194,4 +166,32 @@ class Preparation:
                                  "share")
                 self._tick()
                 time.sleep(0.5)
+
+    def run(self, copy: Path | None) -> dict[str, Any]:
+        """Skips each step that is done. Returns what prepare.ready finds from now on.
+
+        copy: a checkpoint that only an earlier machine had.
+        """
+        if faults := self.faults():
+            raise Failed(". ".join(f"{fault}; {remedy}" for fault, remedy in faults))
+        cargo, kits, root = self._cargo, self._kits(), self._root
+        if kits or self._lacks(cargo.environment) or any(self._found["missing"].values()):
+            folders = ["environments", *cargo.files, *(kit.part for kit in kits)]
+            self._host.ask("prepare.make_folders", {"root": root, "folders": folders})
+        for kit in kits:
+            self._send_kit(kit)
+        if cargo.uv and self._lacks(cargo.environment):
+            folder = f"{root}/{cargo.environment}"
+            self._copy_packages(folder, self._download(folder, cargo.uv))
+        for folder, what in zip(cargo.files, ("the inputs", "your own packages")):
+            self.transfers.send(what, self._missing(folder), f"{root}/{folder}")
+        if copy and not self.ready:
+            self._seed(copy)
+        ready = {"start": self._start.id, "folder": self.run_folder, "python": self.python,
+                 "rsync": self.rsync, "build": f"{root}/{cargo.viaduct.part}"}
+        self._host.ask("prepare.settle", {
+            "ready": ready, "cache": f"{root}/{cargo.cache}",
+            "inputs": [file.name for file in cargo.inputs],
+            "own": [file.name for file in cargo.own]})
+        self._check_shared(ready)
         return ready

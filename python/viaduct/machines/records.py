@@ -69,12 +69,21 @@ class Machine:
     began_unix_s: int = field(default_factory=lambda: int(time.time()))
     run_folder: str | None = None   # on the machine
     rsync: str = "rsync"            # likewise
+    prepared_for: str = ""          # the ID of a start
     has_answered: bool = False
     has_joined: bool = False        # so it may have files that nobody else has
     is_leaving: bool = False        # the run will not use it again
     is_fetched: bool = False
     last_step: int | None = None    # of the newest save that it may have, once it is lost
     kept_because: str | None = None
+
+
+def sync(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
 
 
 class Records:
@@ -101,11 +110,7 @@ class Records:
             file.flush()
             os.fsync(file.fileno())
         draft.replace(self.folder / name)
-        folder = os.open(self.folder, os.O_RDONLY)
-        try:
-            os.fsync(folder)
-        finally:
-            os.close(folder)
+        sync(self.folder)
 
     def remove(self, *patterns: str) -> None:
         for pattern in patterns:

@@ -72,7 +72,6 @@ class Retirement:
         step, generation = int(copy["step"]), int(copy["generation"])
         target = folder / "ckpt" / machine.site / f"step-{step:08d}"
         transfers.fetch(f"its checkpoint of step {step}", copy["path"], target)
-        os.sync()
         self._records.write(f"{machine.site}.fetched", json.dumps(
             {"path": str(target), "step": step, "generation": generation}))
         self._say(f"only its machine had the checkpoint of step {step}; fetched it to "
@@ -99,7 +98,6 @@ class Retirement:
         for path, _, _ in os.walk(folder / "files", topdown=False):
             with contextlib.suppress(OSError):
                 os.rmdir(path)
-        os.sync()
         if (folder / "files").exists():
             self._say(f"the files that only its machine had are in {(folder / 'files').absolute()}")
 

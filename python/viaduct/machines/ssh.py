@@ -11,6 +11,7 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -91,6 +92,7 @@ class Host(contextlib.ExitStack):
         self._folder = Path(self.enter_context(
             tempfile.TemporaryDirectory(prefix="viaduct-ssh-", dir="/tmp")))
         self._masters: dict[str, Child | None] = {}     # by socket; None: it is the user's own
+        self._opening: dict[str, Child] = {}
         self._forwards: list[tuple[str, str]] = []
         self.callback(self.close_tunnels)
 
@@ -104,20 +106,25 @@ class Host(contextlib.ExitStack):
             (self._folder / "known_hosts").symlink_to(known_hosts.resolve())
             options.append(f"UserKnownHostsFile={self._folder}/known_hosts")
         words = [word for option in options for word in ("-o", option)]
-        refusal = self._open_masters(words, [0])
+        self._begin_masters(words, [0])     # alone, so that a wrong key fails only once
+        refusal = self._await_masters()
         if not refusal:
-            self._open_masters(words, range(1, count))     # fewer are only slower
+            self._begin_masters(words, range(1, count))
         elif known_hosts or not self._borrow_master():
             raise Unreachable(refusal)
 
-    def _open_masters(self, options: Sequence[str], numbers: Sequence[int]) -> str:
-        """Returns why one did not open. Each ends with this process, when its input closes."""
-        opening = {str(self._folder / str(number)): self.enter_context(Child(
-            ["ssh", *options, "-T", "-M", "-S", str(self._folder / str(number)), "--",
-             destination(self.name), "cat"], stdin=subprocess.PIPE, env=_environment()))
-            for number in numbers}
+    def _begin_masters(self, options: Sequence[str], numbers: Sequence[int]) -> None:
+        """Each ends with this process, when its input closes."""
+        for socket in (str(self._folder / str(number)) for number in numbers):
+            self._opening[socket] = self.enter_context(Child(
+                ["ssh", *options, "-T", "-M", "-S", socket, "--", destination(self.name), "cat"],
+                stdin=subprocess.PIPE, env=_environment()))
+
+    def _await_masters(self) -> str:
+        """Returns why one did not open."""
         until, refusal = time.monotonic() + CONNECT_S, ""
-        for socket, master in opening.items():
+        while self._opening:
+            socket, master = self._opening.popitem()
             while master.code is None and not os.path.exists(socket) and time.monotonic() < until:
                 self._tick()
                 time.sleep(LOOK_S)
@@ -157,6 +164,7 @@ class Host(contextlib.ExitStack):
 
     @property
     def connections(self) -> int:
+        self._await_masters()       # fewer are only slower
         return len(self._masters)
 
     def check(self) -> None:
@@ -194,18 +202,22 @@ class Host(contextlib.ExitStack):
     # ---- tunnels ----
     def open_tunnels(self, folder: str, target: str) -> list[str]:
         """Lets a new socket in that folder lead to HOST:PORT, over each connection."""
-        paths = [f"{folder}/{secrets.token_hex(6)}.socket" for _ in self._masters]
-        for master, path in zip(self._masters, paths):
-            if error := self._control(master, "forward", "-R", f"{path}:{target}"):
-                self.ask("prepare.answer", {})
-                self.check()
-                raise Failed("its sshd forwards no sockets; it needs `AllowTcpForwarding yes` and "
-                             "`AllowStreamLocalForwarding yes`, and a key without `restrict` "
-                             f"({error})")
-            self._forwards.append((master, f"{path}:{target}"))
+        paths = [f"{folder}/{secrets.token_hex(6)}.socket" for _ in range(self.connections)]
+        self._forwards = [(each, f"{path}:{target}") for each, path in zip(self._masters, paths)]
+        if error := self._order_forwards("forward"):
+            self.ask("prepare.answer", {})
+            self.check()
+            raise Failed("its sshd forwards no sockets; it needs `AllowTcpForwarding yes` and "
+                         "`AllowStreamLocalForwarding yes`, and a key without `restrict` "
+                         f"({error})")
         return paths
 
+    def _order_forwards(self, order: str) -> str:
+        with ThreadPoolExecutor(CONNECTIONS) as pool:
+            errors = pool.map(lambda each: self._control(each[0], order, "-R", each[1]),
+                              self._forwards)
+        return next(filter(None, errors), "")
+
     def close_tunnels(self) -> None:
-        while self._forwards:
-            master, forward = self._forwards.pop()
-            self._control(master, "cancel", "-R", forward)
+        self._order_forwards("cancel")
+        self._forwards = []

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from .cargo import File, size_text
 from .children import LOOK_S, Child, Tick
+from .records import sync
 from .ssh import Host, Say
 
 TELL_S = 10
@@ -69,11 +70,15 @@ class Transfers:
             done_bytes += sum(file.size_bytes for file in chosen)
 
     def fetch(self, what: str, source: str, target: Path, *options: str) -> None:
-        """Takes only plain files and folders, and links that stay inside."""
+        """Takes only plain files and folders, and links that stay inside. They are on the disk when
+        it returns."""
         target.mkdir(parents=True, exist_ok=True)
-        words = ["--recursive", "--links", "--safe-links", "--chmod=ug-s", *options,
+        words = ["--recursive", "--links", "--safe-links", "--chmod=ug-s,u+rwX", *options,
                  f"machine:{source}/", f"{target.absolute()}/"]
         with self._host.rsync(0, self._rsync, words) as copy:
             self._follow([copy], f"sends {what}")
             if copy.code != SOURCE_VANISHED:
                 self._host.check_rsync(copy)
+        for path in (*target.parents, target, *target.rglob("*")):
+            if not path.is_symlink():
+                sync(path)

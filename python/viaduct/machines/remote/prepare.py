@@ -55,7 +55,7 @@ def _root(folder: str) -> Path:
 
 
 def ready(say: Say, folder: str, run: str) -> dict[str, Any] | None:
-    """What mark_ready has written, unless the machine was emptied."""
+    """What settle has written, unless the machine was emptied."""
     path = _root(folder) / run / "ready"
     for above in reversed(path.parents):        # NFS looks again when a folder is opened
         with contextlib.suppress(OSError):
@@ -86,7 +86,8 @@ def make_folders(say: Say, root: str, folders: list[str]) -> None:
 
 
 def mark_whole(say: Say, folder: str) -> None:
-    os.sync()       # a machine that loses its power must not keep the mark without the files
+    # A machine that loses its power must not keep the mark without the files.
+    subprocess.run(["sync", "-f", folder], check=False)
     Path(folder, DONE).touch()
 
 
@@ -201,13 +202,13 @@ def _link_files(sources: dict[str, Path], target: Path, listing: Path) -> None:
         os.link(source, path)
 
 
-def settle(say: Say, folder: str, build: str, python: str | None, cache: str, inputs: list[str],
-           own: list[str]) -> None:
+def settle(say: Say, ready: dict[str, Any], cache: str, inputs: list[str], own: list[str]) -> None:
     """Puts Viaduct, the user's own packages and the inputs into the folder of the run."""
-    run, whole = Path(folder), Path(build)
+    run, whole, python = Path(ready["folder"]), Path(ready["build"]), ready["python"]
+    run.mkdir(mode=0o700, exist_ok=True)
     compiled = whole / f".compiled-{Path(python).parents[1].name}" if python else None
     if python and compiled and not compiled.exists():
-        subprocess.run([python, "-I", "-m", "compileall", "-qq", "-j0", build], check=False)
+        subprocess.run([python, "-I", "-m", "compileall", "-qq", "-j0", whole], check=False)
         compiled.touch()
     files = {str(path.relative_to(whole)): path for path in whole.rglob("*") if path.is_file()}
     # Viaduct puts that folder on the path of each Python that it starts.
@@ -215,8 +216,5 @@ def settle(say: Say, folder: str, build: str, python: str | None, cache: str, in
     _link_files(files, run / "viaduct", run / "viaduct.json")
     _link_files({name: Path(cache, "inputs", name) for name in inputs}, run / "work",
                 run / "inputs.json")
-
-
-def mark_ready(say: Say, folder: str, content: dict[str, Any]) -> None:
-    Path(folder, "ready.new").write_text(json.dumps(content))
-    Path(folder, "ready.new").replace(Path(folder, "ready"))
+    (run / "ready.new").write_text(json.dumps(ready))
+    (run / "ready.new").replace(run / "ready")
