@@ -201,7 +201,7 @@ static int load(struct relay *r, struct err *err)
                        r->dir, SHELL_WORD(r->dir));
     TRY(rc);
     if (job_has_ssh_site(&r->job->spec)) {
-        TRY(machines_resume_relay(r->dir, &r->job->spec, err));
+        TRY(machines_resume_relay(r->dir, err));
         fprintf(stderr, "a process in the background looks after the sites with `via: ssh`\n");
         if (!r->job->spec.address || slurm_first_site(&r->job->spec) < 0)
             return 0;

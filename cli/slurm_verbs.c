@@ -452,13 +452,16 @@ static int submit(struct job *job, const struct args *a, struct submitted *s, st
         rc = rundirs_check_from(s->dir, job, args_value(a, "--resume") != NULL, from, err);
     if (rc == 0)
         rc = write_script(job, a, s, err);
+    if (rc == 0)
+        rc = machines_expect_job(s->dir, &job->spec, err);
     prefer_spec(&job->spec);
     if (rc == 0)
         rc = sbatch(s, err);
+    if (rc < 0 && !used && !s->job.taken)
+        machines_forget_job(s->dir, &job->spec);
     if (rc < 0)
         take_back(s, path, there);
-    if (rc == 0 && (machines_record(s->dir, &job->spec, NULL, err) < 0 ||
-                    machines_submitted(s->dir, &job->spec, err) < 0))
+    if (rc == 0 && machines_resume_relay(s->dir, err) < 0)
         return err_wrap(err, "cancel Slurm job %s, because its machines cannot be prepared",
                         s->job.id);
     return rc;

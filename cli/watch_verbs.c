@@ -358,7 +358,7 @@ static int tell_stopped(const char *dir)
                 queued, queued);
     /* The supervisor may be dead, or in a Slurm job whose relay is. */
     struct err err = ERR_INIT;
-    return !queued && machines_unreleased(dir, NULL) > 0 && machines_end(dir, true, -1, &err) < 0
+    return machines_unreleased(dir, NULL) > 0 && machines_end(dir, true, -1, &err) < 0
                ? err_print("stop", &err)
                : 0;
 }
@@ -399,9 +399,12 @@ int verb_stop(int argc, char **argv)
     if (cli_is_remote(&a))
         return cli_remote(&a, &(struct msg_command){.action = ACTION_STOP});
     char second[PATH_MAX];
+    if (a.positional_count == 1 && machines_unreleased(a.positional[0], NULL) > 0 &&
+        !unanswered_lives(a.positional[0], &(uint64_t){0})) {
+        hold_service(a.positional[0]);
+        return tell_stopped(a.positional[0]);
+    }
     int rc = open_run("stop", &a, &run, second);
-    if (rc < 0 && a.positional_count == 1 && machines_unreleased(a.positional[0], NULL) > 0)
-        return machines_end(a.positional[0], true, -1, &err) < 0 ? err_print("stop", &err) : 0;
     if (rc < 0)
         return err_exit_code(rc);
     wake(a.positional[0]);
@@ -415,6 +418,8 @@ int verb_stop(int argc, char **argv)
         return stop_elsewhere(a.positional[0], &owner, &err) < 0 ? err_print("stop", &err)
                                                                  : tell_stopped(a.positional[0]);
     if (!is_asked && !stop_by_signal(a.positional[0])) {
+        if (machines_unreleased(a.positional[0], NULL) > 0 && !rundirs_lives(a.positional[0]))
+            return tell_stopped(a.positional[0]);
         if (is_held && !unanswered_lives(a.positional[0], &(uint64_t){0})) {
             fprintf(stderr, "%s is not running, and its service will not continue it\n",
                     a.positional[0]);
@@ -423,9 +428,6 @@ int verb_stop(int argc, char **argv)
         /* It has ended while this command looked for it. */
         if (had_owner && !lease_owner(a.positional[0], &owner))
             return tell_stopped(a.positional[0]);
-        if (machines_unreleased(a.positional[0], NULL) > 0 && !rundirs_lives(a.positional[0]) &&
-            !slurm_notes_queued_job(a.positional[0]))
-            return machines_end(a.positional[0], true, -1, &err) < 0 ? err_print("stop", &err) : 0;
         not_running(a.positional[0], &err);
         return err_print("stop", &err);
     }

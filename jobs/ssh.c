@@ -190,6 +190,12 @@ void check_ssh_sites(struct job *job, const struct tree *root)
                    "export.shrink=...",
                    "a site with `via: ssh` cannot take part in a recovery run (export.shrink, "
                    "prune or quantize.aware)");
+    for (uint32_t i = 0; i < s->worker.env_count; i++)
+        if (strncmp(s->worker.env[i], "PATH=", strlen("PATH=")) == 0)
+            problem_at(job, tree_at(root, "worker.env"), "worker.env.PATH",
+                       "set it in your shell, and for the machine in `setup`",
+                       "this would hide the Python of site '%.60s' (%s)", s->sites[first].name,
+                       line_of(job, via));
     bool has_permanent_site = false;
     for (const struct job_site *site = s->sites; site < s->sites + s->site_count; site++) {
         has_permanent_site |= site->via != VIA_JOIN;

@@ -135,7 +135,7 @@ static int propose(struct change *c, bool *is_new, struct err *err)
     TRY(record(c, err));
     TRY(machines_record(c->run.path, &c->now.spec, &c->was.spec, err));
     if (job_has_ssh_site(&c->now.spec) && !c->q->by && !machines_relay_lives(c->run.path))
-        TRY(machines_start_relay(c->run.path, &c->now.spec, err));
+        TRY(machines_start_relay(c->run.path, err));
     failpoint_init_below(c->run.path);
     failpoint(FAIL_VERSION_PROPOSE);
     return versions_propose(c->run.path, c->proposal, err);

@@ -23,8 +23,8 @@ json_t *machines_describe(const struct job_spec *spec);
 
 /* ---- machines_relay.c ---- */
 bool machines_relay_lives(const char *dir);
-/* Replaces a relay that runs, so the new one has the present environment. spec may be NULL. */
-int machines_start_relay(const char *dir, const struct job_spec *spec, struct err *err);
+/* Replaces a relay that runs, so the new one has the present environment. */
+int machines_start_relay(const char *dir, struct err *err);
 /* Prints the relay's lines from *offset on. */
 void machines_follow(const char *dir, long *offset, void (*show)(void *arg, const char *line),
                      void *arg);

@@ -45,13 +45,21 @@ static json_t *start_of(const struct job_spec *spec, bool is_queued)
                 json_pack("{sI sI sb}", "nodes", (json_int_t)s->nodes, "gpus",
                           (json_int_t)job_required_gpus(s), "may_use_gpus", s->gpus != 0));
     const struct job_worker *w = &spec->worker;
-    return json_pack("{ss sb so ss ss? so so ss? so ss? sb sb sI}", "name", spec->name, "is_queued",
-                     is_queued, "sites", sites, "folder", w->folder ? w->folder : ".", "saves",
-                     spec->checkpoint_folder, "inputs", large_inputs(spec), "local",
-                     texts_of(w->local, w->local_count), "key", spec->encryption.key, "old_keys",
-                     texts_of(spec->encryption.old, spec->encryption.old_count), "gateway",
-                     spec->address, "has_hub", job_has_hub(spec), "has_store",
-                     spec->checkpoint_to_count > 0, "grace_s", (json_int_t)w->grace_s);
+    const char *python_path = job_worker_variable(w, "PYTHONPATH");
+    char *python = NULL;
+    struct job_worker script = {.program = "viaduct.py", .env = w->env, .env_count = w->env_count};
+    (void)job_worker_python(&script, &python, &(struct err)ERR_INIT);
+    json_t *start = json_pack(
+        "{ss sb ss? ss so ss ss? so so ss? so ss? sb sb sI}", "name", spec->name, "is_queued",
+        is_queued, "python", python, "python_path", python_path ? python_path : "", "sites", sites,
+        "folder", w->folder ? w->folder : ".", "saves", spec->checkpoint_folder, "inputs",
+        large_inputs(spec), "local", texts_of(w->local, w->local_count), "key",
+        spec->encryption.key, "old_keys",
+        texts_of(spec->encryption.old, spec->encryption.old_count), "gateway", spec->address,
+        "has_hub", job_has_hub(spec), "has_store", spec->checkpoint_to_count > 0, "grace_s",
+        (json_int_t)w->grace_s);
+    free(python);
+    return start;
 }
 
 json_t *machines_describe(const struct job_spec *spec)

@@ -17,20 +17,16 @@
 #define LOG_FILE "%s/log/relay.out"
 enum { LOOK_NS = 100000000, ANSWER_BYTES = 1 << 30 };
 
-/* Runs the package's command with the Python of the program, and waits for it.
+/* Runs the package's command with the first Python on the PATH, and waits for it.
  * question: may hold secrets, so it travels in a variable; or NULL. */
-static int call_python(const struct job_spec *spec, const char *const words[2],
-                       const char *question, struct err *err)
+static int call_python(const char *const words[2], const char *question, struct err *err)
 {
     char program[PATH_MAX], *variable = NULL;
-    const char *env[3] = {0}, *own[2] = {0};
-    struct job_worker python = {.program = "viaduct.py", .env = own};
+    const char *env[3] = {0};
+    const struct job_worker python = {.program = "viaduct.py"};
     struct worker_command c;
     struct process_end end = {.code = 1};
     pid_t pid = 0;
-    for (uint32_t i = 0; spec && i < spec->worker.env_count; i++)
-        if (strncmp(spec->worker.env[i], "PATH=", strlen("PATH=")) == 0)
-            own[0] = spec->worker.env[i], python.env_count = 1;
     if (worker_command(&python, &c, err) < 0)
         return err_set(err, ERR_NOT_FOUND, "`via: ssh` needs python3 on the PATH");
     program[MAX(readlink("/proc/self/exe", program, sizeof program - 1), (ssize_t)0)] = '\0';
@@ -67,7 +63,7 @@ int machines_ask(const struct job_spec *spec, const char *verb, const char *site
     json_object_set_new(question, "site", site ? json_string(site) : json_null());
     char *text = json_dumps(question, 0);
     json_decref(question);
-    int rc = call_python(spec, (const char *[]){verb, path}, text, err);
+    int rc = call_python((const char *[]){verb, path}, text, err);
     if (rc == 0)
         rc = fs_read_file(&fs_real, path, ANSWER_BYTES, (void **)answer, &(size_t){0}, err);
     unlink(path);
@@ -114,20 +110,19 @@ bool machines_relay_lives(const char *dir)
 }
 
 /* The relay must not become a child of a supervisor, which ends its orphans with each start. */
-static int start_relay(const char *verb, const char *dir, const struct job_spec *spec,
-                       struct err *err)
+static int start_relay(const char *verb, const char *dir, struct err *err)
 {
     int adopts = 0;
     prctl(PR_GET_CHILD_SUBREAPER, &adopts);
     prctl(PR_SET_CHILD_SUBREAPER, 0);
-    const int rc = call_python(spec, (const char *[]){verb, dir}, NULL, err);
+    const int rc = call_python((const char *[]){verb, dir}, NULL, err);
     prctl(PR_SET_CHILD_SUBREAPER, adopts);
     return rc;
 }
 
-int machines_start_relay(const char *dir, const struct job_spec *spec, struct err *err)
+int machines_start_relay(const char *dir, struct err *err)
 {
-    return start_relay("start", dir, spec, err);
+    return start_relay("start", dir, err);
 }
 
 long machines_log_end(const char *dir)
@@ -184,7 +179,7 @@ int machines_end(const char *dir, bool waits, long shown, struct err *err)
     if (!waits)
         return 0;
     if (!machines_relay_lives(dir) && machines_unreleased(dir, NULL) > 0)
-        TRY(machines_start_relay(dir, NULL, err));
+        TRY(machines_start_relay(dir, err));
     for (bool lives = true; lives && access(path, F_OK) == 0;) { /* a resume may come first */
         lives = machines_relay_lives(dir);
         machines_follow(dir, &shown, print_line, NULL);
@@ -199,15 +194,29 @@ int machines_end(const char *dir, bool waits, long shown, struct err *err)
                  : 0;
 }
 
-int machines_resume_relay(const char *dir, const struct job_spec *spec, struct err *err)
+int machines_resume_relay(const char *dir, struct err *err)
 {
-    return start_relay("resume", dir, spec, err);
+    char path[MACHINES_PATH_BYTES];
+    (void)snprintf(path, sizeof path, MACHINES_DIR "/start.json", dir);
+    return access(path, F_OK) == 0 ? start_relay("resume", dir, err) : 0;
 }
 
-int machines_submitted(const char *dir, const struct job_spec *spec, struct err *err)
+int machines_expect_job(const char *dir, const struct job_spec *spec, struct err *err)
 {
     if (!job_has_ssh_site(spec) && !is_used(dir))
         return 0;
-    TRY(machines_announce(dir, spec, true, err));
-    return machines_resume_relay(dir, spec, err);
+    TRY(machines_record(dir, spec, NULL, err));
+    return machines_announce(dir, spec, true, err);
+}
+
+void machines_forget_job(const char *dir, const struct job_spec *spec)
+{
+    char path[MACHINES_PATH_BYTES];
+    for (const struct job_site *s = spec->sites; s < spec->sites + spec->site_count; s++) {
+        (void)snprintf(path, sizeof path, MACHINES_DIR "/%s.given", dir, s->name);
+        unlink(path);
+    }
+    (void)snprintf(path, sizeof path, MACHINES_DIR "/start.json", dir);
+    for (unsigned level = 0; level < 3 && remove(path) == 0; level++)
+        *strrchr(path, '/') = '\0';
 }

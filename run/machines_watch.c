@@ -27,8 +27,8 @@ int machines_begin(struct machines *m, const char *dir, const struct job_spec *s
     if (m->is_in_slurm) /* the relay belongs on the login node */
         return 0;
     if (!follows_pause)
-        return machines_resume_relay(dir, spec, err);
-    return machines_relay_lives(dir) ? 0 : machines_start_relay(dir, spec, err);
+        return machines_resume_relay(dir, err);
+    return machines_relay_lives(dir) ? 0 : machines_start_relay(dir, err);
 }
 
 static void show(void *live, const char *line)
@@ -44,7 +44,7 @@ static void tend_relay(struct machines *m, const char *dir, const struct job_spe
     if (!job_has_ssh_site(spec) || machines_relay_lives(dir))
         return;
     if (!m->is_in_slurm) {
-        live_note(live, machines_start_relay(dir, spec, &err) < 0
+        live_note(live, machines_start_relay(dir, &err) < 0
                             ? err.text
                             : "the relay for `via: ssh` had ended; restarted it");
     } else if (!m->told_absence) {

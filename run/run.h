@@ -141,10 +141,12 @@ int machines_record(const char *dir, const struct job_spec *spec, const struct j
 /* verb: "check" or "plan". site: NULL for all. *answer: JSON; malloc. */
 int machines_ask(const struct job_spec *spec, const char *verb, const char *site, char **answer,
                  struct err *err);
-/* Starts the relay for a Slurm job that is in the queue. */
-int machines_submitted(const char *dir, const struct job_spec *spec, struct err *err);
+/* Writes what a Slurm job and its relay need, before the job can start. */
+int machines_expect_job(const char *dir, const struct job_spec *spec, struct err *err);
+/* Takes that back from a new run directory whose job was not submitted. */
+void machines_forget_job(const char *dir, const struct job_spec *spec);
 /* Starts a relay that also tries the sites again which an earlier one has given up. */
-int machines_resume_relay(const char *dir, const struct job_spec *spec, struct err *err);
+int machines_resume_relay(const char *dir, struct err *err);
 /* Lets the relay release all machines. waits: prints its lines from the offset `shown` on, or its
  * new ones for -1, until it is done; ERR_TEMPORARY if a machine is left. */
 int machines_end(const char *dir, bool waits, long shown, struct err *err);

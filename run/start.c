@@ -387,6 +387,9 @@ static int end_machines(const struct supervisor *s, int code)
     if (!was_ours || s->version.pauses || s->lost.code || slurm_notes_queued_job(s->dir_name) ||
         (service_is_managed(s->dir_name) && managed_is_paused(s->dir_name)))
         return code;
+    const struct holder me = s->opened ? s->dir.me : holder_self();
+    if (lease_owner_lives(s->dir_name, &me, 0)) /* a resume was quicker */
+        return code;
     const long shown = s->machines.is_used ? s->machines.shown : -1;
     if (machines_end(s->dir_name, slurm_first_site(&s->job.spec) < 0, shown, &err) == 0)
         return code;

@@ -6,6 +6,8 @@ import signal
 
 import harness
 import pytest
+from cluster import host as cluster_host
+from machines.rig import write_wheel
 from machines.training import Training
 
 
@@ -56,13 +58,29 @@ def test_a_machine_is_prepared_and_joined_again(lab, how):
     assert job.output().count("receives Viaduct") == (1 if how == "reboot" else 2)
 
 
+def test_a_new_machine_gets_the_packages_of_the_run_and_not_those_of_today(lab):
+    machine = lab.cloud.machine()
+    lab.install(write_wheel(lab.folder / "wheels", "tool", "1.0", {"tool.py": "VALUE = 1"}))
+    lab.write({"../library/own.py": "VALUE = 2"})
+    job = Training(lab, {"host": machine.login}, holds=[4],
+                   before="import own, tool; print('SEES', tool.VALUE, own.VALUE)")
+    job.start(env={"PYTHONPATH": lab.host.home / "library"}).held(4)
+    lab.write({"../library/own.py": "VALUE = 'edited'"})
+    lab.viaduct("relay", "run", env={"PATH": cluster_host.PATH})       # another Python
+    machine.cut_power()
+    (machine.home / "viaduct-runs").rename(lab.folder / "gone")
+    machine.boot()
+    job.begins_again_at(3)
+    assert "SEES 1 2" in (machine.run_folder() / "site/log/worker-cloud-0.out").read_text()
+
+
 def test_a_transfer_continues_after_a_break(lab):
     machine = lab.cloud.machine()
     rows = os.urandom(24_000_000)
-    lab.write({"data/rows": rows})
+    lab.write({"data/rows": rows, "data/more": bytes(len(rows) + 1)})
     job = Training(lab, {"host": machine.login}, worker={"inputs": ["data"]}).start()
     job.said("installs")
-    lab.cloud.router.administer("tc qdisc add dev switch root tbf rate 40mbit burst 64k latency 1s")
+    lab.cloud.router.administer("tc qdisc add dev switch root tbf rate 80mbit burst 64k latency 1s")
 
     def arrived_bytes():
         return sum(path.stat().st_size for path in machine.home.rglob("inputs/data/.rows*"))
@@ -71,12 +89,13 @@ def test_a_transfer_continues_after_a_break(lab):
         link, = json.loads(lab.host.administer("ip -j -s link show wan"))
         return link["stats64"]["tx"]["bytes"]
 
-    job.wait_for(lambda: arrived_bytes() > 14_000_000)
-    kill(lab.host, "-M -S")
+    job.wait_for(lambda: arrived_bytes() > 16_000_000)
+    kill(lab.host, "/1 -- ")        # only the second connection
     before_bytes = sent_bytes()
     job.ends_undisturbed()
     assert (machine.run_folder() / "work/data/rows").read_bytes() == rows
-    assert sent_bytes() - before_bytes < 16_000_000 and job.output().count("receives Viaduct") == 1
+    assert sent_bytes() - before_bytes < len(rows) + 4_000_000
+    assert job.output().count("receives Viaduct") == 1
 
 
 def test_a_resume_needs_only_the_copy_of_the_spec_and_brings_new_inputs(lab):

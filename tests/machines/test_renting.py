@@ -14,7 +14,7 @@ HUB = {"name": "hub", "ranks": 0}
 
 
 def renting(lab, site=(), holds=(4,), **rent):
-    more = {key: rent.pop(key) for key in ("first", "before") if key in rent}
+    more = {key: rent.pop(key) for key in ("first", "before", "worker") if key in rent}
     return Training(lab, {"rent": {**RENT, **rent}, **dict(site)}, holds=holds, **more)
 
 
@@ -38,8 +38,9 @@ def kill_viaduct(lab, spares_commands=True):
 
 
 def test_a_machine_is_started_used_emptied_of_its_results_and_released(lab):
-    before = "import os; os.environ['RANK'] == '1' and open('result.txt', 'w').write('mine')"
-    job = renting(lab, before=before).start()
+    before = "import os; os.environ['RANK'] == '1' and open('models/tuned', 'w').write('mine')"
+    lab.write({"models/base": bytes(5_000_000)})
+    job = renting(lab, before=before, worker={"inputs": ["models"]}).start()
     job.held(4)
     name, = lab.cloud.rented
     assert f"machine {name} is not released" in lab.viaduct("status", "run").stdout
@@ -50,7 +51,7 @@ def test_a_machine_is_started_used_emptied_of_its_results_and_released(lab):
     job.ends_undisturbed()
     assert lab.cloud.calls == [("start", name), ("release", name)]
     fetched = lab.run_dir / "fetched" / name
-    assert [path.name for path in (fetched / "files").iterdir()] == ["result.txt"]
+    assert [path.name for path in (fetched / "files").rglob("*")] == ["models", "tuned"]
     assert not (fetched / "ckpt").exists() and (fetched / "site/log").exists()
     assert "not released" not in lab.viaduct("status", "run").stdout
     assert not re.search("warning|notice|error|keeps machine", job.output())
@@ -134,6 +135,49 @@ def test_a_failed_release_is_named_and_tried_again(lab):
     assert "to release, run: viaduct stop" in lab.viaduct("status", "run").stdout
     job.start("--resume").ends_with(0)
     assert not lab.cloud.rented
+
+
+def test_a_host_whose_release_has_failed_is_not_released_under_the_resumed_run(lab):
+    machine, gate = lab.cloud.machine(), lab.notes / "may-release"
+    job = Training(lab, {"host": machine.login, "ranks": 2,
+                         "rent": {"release": f"test -e {gate} && rm {gate}"}},
+                   holds=[4, 7], first=HUB).start()
+    job.held(4)
+    lab.viaduct("stop", "run", check=False)
+    job.ends_with(75)
+    gate.touch()
+    job.start("--resume").begins_again_at(3)
+    job.release(4)
+    job.held(7)
+    assert gate.exists() and len([*lab.run_dir.glob("state/machines/*.rented")]) == 1
+    lab.viaduct("stop", "run")
+    assert not gate.exists() and [*lab.run_dir.glob("fetched/*/ckpt/cloud/step-*6")]
+
+
+def test_one_living_host_is_enough_to_fetch_the_save(lab):
+    first = lab.cloud.machine("first")
+    second = lab.cloud.machine("second", home=first.home)
+    job = Training(lab, {"host": [first.login, second.login], "ranks": 2,
+                         "rent": {"release": "touch released", "patience": "3s"}},
+                   holds=[4], first=HUB).start()
+    job.held(4)
+    first.host.administer("iptables -I INPUT -p tcp --dport 22 -j REJECT --reject-with tcp-reset")
+    job.ends_with(3)
+    assert (lab.work / "released").exists() and [*lab.run_dir.glob("fetched/*/ckpt/*/step-*3")]
+
+
+def test_a_stop_releases_the_machine_of_a_killed_service(lab):
+    job = renting(lab).start("--managed")
+    job.said("is prepared")
+    kill_viaduct(lab)
+    lab.viaduct("stop", "run")
+    assert verbs(lab) == ["start", "release"]
+
+
+def test_no_machine_is_rented_if_a_tool_is_missing_here(lab):
+    lab.host.administer("mount --bind /dev/null /usr/bin/rsync")
+    assert "your own machine lacks rsync" in renting(lab).start().ends_with(3)
+    assert not lab.cloud.calls
 
 
 def test_a_start_that_outlives_viaduct_is_awaited_before_the_release(lab):

@@ -1,11 +1,17 @@
 """The rules for `via: ssh` that need no machine: the spec, fitness, and the relay's decisions."""
+import errno
 import json
+import subprocess
+import sys
+from types import SimpleNamespace
 
 import harness
 import pytest
 
-from viaduct.machines import decisions, fitness, ssh
+from viaduct.machines import decisions, fitness, packages, provider, records, ssh
 from viaduct.machines.decisions import Action, Facts
+from viaduct.machines.errors import Failed
+from viaduct.machines.retirement import Retirement
 
 LAB = {"name": "lab", "ranks": 1}
 RENT = {"start": "up ${KEY} $VIADUCT_MACHINE", "release": "down $VIADUCT_MACHINE"}
@@ -55,6 +61,7 @@ def test_a_wrong_site_is_named(program, tmp_path, site, words):
     ([LAB], {"parallel": "script"}, "needs `parallel: torchrun`"),
     ([LAB, {"name": "second"}], {}, "Give site 'second' a gateway"),
     ([LAB, {"name": "edge", "via": "join"}], {}, "name that site in coordinator.door"),
+    ([LAB], {"worker": {"program": "train.py", "env": {"PATH": "/usr/bin"}}}, "hide the Python"),
     ([LAB], {"export": {"prune": {}}}, "recovery run")])
 def test_a_wrong_company_is_named(program, tmp_path, others, top, words):
     done = validate(tmp_path, {"host": "gpu"}, others, **top)
@@ -122,3 +129,52 @@ def test_only_an_endless_wait_for_another_site_makes_a_machine_idle():
     assert waits(awaited=True, wait_seconds=None)
     assert not waits(awaited=True, wait_seconds=30) and not waits(awaited=False)
     assert not waits(name="cloud", awaited=True)
+
+
+def test_own_packages_are_those_that_an_import_finds(tmp_path):
+    for name in ("lib/pkg/__init__.py", "lib/pkg/table.csv", "lib/pkg/inner/code.py",
+                 "lib/pkg/inner/private.py", "lib/space/part/__init__.py", "lib/space/rows.bin",
+                 "lib/lone.py", "lib/sys.py", "lib/data/rows.bin", "work/src/near.py"):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).touch()
+    for folder in "lib", "lib/pkg/inner":
+        subprocess.run(["git", "init", "-q", tmp_path / folder], check=True)
+    subprocess.run(["git", "update-index", "--add", "--cacheinfo", f"160000,{'1' * 40},pkg/inner"],
+                   cwd=tmp_path / "lib", check=True)
+    (tmp_path / "lib/pkg/inner/.gitignore").write_text("private.py")
+    start = SimpleNamespace(python=sys.executable, python_path=f"src:{tmp_path}/lib",
+                            folder=tmp_path / "work")
+    assert sorted(packages.take_inventory(start, False).own) == [
+        "lone.py", "pkg/__init__.py", "pkg/inner/code.py", "pkg/table.csv",
+        "space/part/__init__.py"]
+
+
+@pytest.fixture
+def book(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    found = records.Records()
+    found.folder.mkdir(parents=True)
+    found.take_over()
+    return found
+
+
+def test_a_start_command_has_a_time_limit(book, monkeypatch):
+    monkeypatch.setattr(provider, "START_S", 0.2)
+    machine = records.Machine("m", "cloud", "", "/", start="sleep 1000", release="true")
+    provider.begin_start(book, machine, 1)
+    provider.await_start(book, machine, lambda: None)
+    with pytest.raises(Failed, match="has not ended within"):
+        provider.started_hosts(book, machine, 1)
+
+
+def test_a_full_disk_and_the_python_of_conda_prevent_no_release(book, monkeypatch, tmp_path):
+    def refuse(path):
+        raise OSError(errno.ENOSPC, "full")
+
+    machine = records.Machine("m", "cloud", "", str(tmp_path), ["gpu"], release="mkdir released")
+    book.store(machine)
+    monkeypatch.setattr(records, "sync", refuse)
+    monkeypatch.delattr("os.memfd_create", raising=False)
+    assert Retirement(book, None, machine, lambda: None, print, list).attempt(0)
+    assert (tmp_path / "released").exists()
+    assert [path.name for path in book.folder.iterdir()] == ["id"]

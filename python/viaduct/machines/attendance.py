@@ -55,8 +55,10 @@ class Attendance:
             ready = self._hosts[0].ask("prepare.ready", {"folder": machine.folder, "run": name})
             if ready or site not in start.sites:    # which must still hear of its removal
                 return ready
-        work = Preparation(self._hosts, Cargo(self._run.program, start, self._given), start,
-                           self._given, site, name, self._tick, self._say)
+        version = "".join((self._records.read("../version") or "").split()[:1])
+        snapshot = self._records.folder / f"{site}.own" / f"{self._given.id}-{version or start.id}"
+        work = Preparation(self._hosts, Cargo(self._run.program, start, self._given, snapshot),
+                           start, self._given, site, name, self._tick, self._say)
         if work.ready and work.ready["start"] == start.id:      # by an earlier relay
             return work.ready
         copy = fetched_copy(self._records, site)
@@ -103,7 +105,7 @@ class Attendance:
             return None
         machine.run_folder, machine.rsync = ready["folder"], ready["rsync"]
         machine.has_joined = True
-        self._records.store(machine)
+        self._records.store(machine, may_fail=False)
         with contextlib.ExitStack() as stack:
             calls = []
             for node, host in enumerate(self._hosts):

@@ -2,8 +2,8 @@
 from __future__ import annotations
 
 import hashlib
-import importlib
 import os
+import shutil
 import socket
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -70,31 +70,55 @@ def _digest(text: str) -> str:
     return hashlib.sha256(os.fsencode(text)).hexdigest()[:16]
 
 
+def _sent_along(start: Start) -> list[str]:
+    return ["age"] * bool(start.key) + ["rclone"] * (start.has_hub and start.has_store)
+
+
+def find_tools(start: Start, given: Given) -> dict[str, Path]:
+    needed = ["ssh", "rsync", "patchelf", *["uv"] * (not given.setup), *_sent_along(start)]
+    tools = {name: path for name in needed if (path := find_tool(name))}
+    if missing := [name for name in needed if name not in tools]:
+        raise Failed(f"your own machine lacks {', '.join(missing)}; "
+                     f"{'; '.join(INSTALL[name] for name in missing)}")
+    return tools
+
+
+def _frozen(files: list[File], snapshot: Path) -> list[File]:
+    """The ranks import the text of their version, so a later machine must not get an edit."""
+    if not snapshot.exists():
+        shutil.rmtree(snapshot.parent, ignore_errors=True)
+        draft = snapshot.with_name("draft")
+        draft.mkdir(parents=True)
+        for file in files:
+            (draft / file.name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy2(file.folder / file.name, draft / file.name)
+        draft.rename(snapshot)
+    return [File.at(snapshot, str(path.relative_to(snapshot)))
+            for path in sorted(snapshot.rglob("*")) if path.is_file()]
+
+
 class Cargo:
     """Each `part` is a folder on the machine whose name follows from its content."""
 
-    def __init__(self, program: Path, start: Start, given: Given) -> None:
-        sent_along = ["age"] * bool(start.key) + ["rclone"] * (start.has_hub and start.has_store)
-        needed = ["ssh", "rsync", "patchelf", *["uv"] * (not given.setup), *sent_along]
-        tools = {name: path for name in needed if (path := find_tool(name))}
-        if missing := [name for name in needed if name not in tools]:
-            raise Failed(f"your own machine lacks {', '.join(missing)}; "
-                         f"{'; '.join(INSTALL[name] for name in missing)}")
-        importlib.invalidate_caches()
+    def __init__(self, program: Path, start: Start, given: Given,
+                 snapshot: Path | None = None) -> None:
+        """snapshot: a folder that keeps the user's own packages for this version."""
+        tools = find_tools(start, given)
         working_folder = Path(start.folder).resolve()
         self.rsync = Kit("rsync", {"bin/rsync": tools["rsync"]})
-        self.viaduct = viaduct_kit(program, {name: tools[name] for name in sent_along})
+        self.viaduct = viaduct_kit(program, {name: tools[name] for name in _sent_along(start)})
         self.uv = None if given.setup else Kit("uv", {"bin/uv": tools["uv"]})
-        self.packages = {} if given.setup else packages.installed()
+        found = packages.take_inventory(start, with_installed=not given.setup)
+        self.packages, self.python, self.cuda = found.installed, found.version, found.torch_cuda
         listed = [(p.name, p.version, p.digest) for _, p in sorted(self.packages.items())]
         self.environment = None if given.setup else \
-            f"environments/python{packages.VERSION}-{_digest(repr(listed))}"
+            f"environments/python{self.python}-{_digest(repr(listed))}"
         # Each run gets hard links to these, so the next run of a project finds them there.
         self.cache = f"projects/{_digest(f'{socket.gethostname()} {working_folder}')}"
         self.inputs = [File.at(Path(start.folder), name)
                        for name in dict.fromkeys(input_names(start))]
-        self.own = [File.at(folder, name) for folder, names
-                    in packages.own_files(working_folder).items() for name in names]
+        own = [File.at(folder, name) for name, folder in found.own.items()]
+        self.own = _frozen(own, snapshot) if snapshot else own
 
     @property
     def files(self) -> dict[str, list[File]]:

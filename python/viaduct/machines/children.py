@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import os
 import signal
 import subprocess
@@ -12,10 +13,12 @@ from typing import Any, TypeVar
 Tick = Callable[[], None]       # is called during each wait, and may raise Interrupted
 Same = TypeVar("Same")
 LOOK_S = 0.02
+CLOSE_AT_EXEC = 1
 
 
 def _memory_file(content: bytes = b"") -> int:
-    descriptor = os.memfd_create("viaduct")
+    """conda's Python has no os.memfd_create."""
+    descriptor: int = ctypes.CDLL(None).memfd_create(b"viaduct", CLOSE_AT_EXEC)
     with open(descriptor, "wb", closefd=False) as file:
         file.write(content)
     os.lseek(descriptor, 0, os.SEEK_SET)

@@ -1,29 +1,33 @@
-"""What this Python has: installed packages, and the user's own ones that lie elsewhere."""
+"""What the Python of the ranks has: installed packages, and the user's own ones."""
 from __future__ import annotations
 
 import base64
+import functools
 import hashlib
 import importlib.metadata
 import importlib.util
 import json
 import os
+import pickle
 import re
 import subprocess
 import sys
 import sysconfig
+import tempfile
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from .binaries import PACKAGE
+from .children import Child, last_words
 from .errors import Failed
+from .records import Start
 from .remote.prepare import canonical, code_digest, recorded_files
 
 STAYING = {"viaduct", "viaduct-train", "uv", "patchelf"}        # they travel in other ways
 INSTALLED = ("site-packages", "dist-packages")
 CREDENTIAL = re.compile(r"secret|credential|password|api_key|service_account|(kaggle|token)\.json")
 BUILT = re.compile(r".*\.so|(.*/)?_?version\.py")       # git ignores them, and the code needs them
-VERSION = "{}.{}".format(*sys.version_info)
 
 
 @dataclass(frozen=True)
@@ -99,52 +103,124 @@ def torch_cuda() -> str | None:
 
 
 # ---- the user's own packages ----
-def _own_places(working_folder: Path) -> Iterator[Path]:
-    """Packages and modules that an editable install or PYTHONPATH makes importable."""
+def _is_own(place: Path) -> bool:
     standard = [Path(sysconfig.get_path(name)).resolve() for name in ("stdlib", "platstdlib")]
-    for folder in (Path(entry).resolve() for entry in sys.path):
-        if folder.name in INSTALLED or folder == PACKAGE.parent or not folder.is_dir() or \
-                any(folder.is_relative_to(path) for path in standard):
-            continue
-        yield from (path.parent for path in folder.glob("*/__init__.py"))
-        if folder != working_folder:        # its modules travel with the script
-            yield from folder.glob("*.py")
+    return place.exists() and not {*INSTALLED} & {*place.parts} and \
+        not any(place.is_relative_to(path) for path in (*standard, PACKAGE))
+
+
+def _own_names(working_folder: Path) -> Iterator[str]:
+    """What an editable install or PYTHONPATH may make importable."""
+    for folder in filter(_is_own, (Path(entry).resolve() for entry in sys.path)):
+        # The modules of the working folder travel with the script.
+        patterns = ["*/__init__.py"] if folder == working_folder else ["*.py", "*/*.py", "*/*/*.py"]
+        yield from (path.relative_to(folder).parts[0].removesuffix(".py")
+                    for pattern in patterns for path in folder.glob(pattern))
     for _, distribution in _distributions():
-        names = distribution.read_text("top_level.txt") if _is_editable(distribution) else None
-        for name in (names or "").split():
-            if name.isidentifier() and (found := importlib.util.find_spec(name)):
-                places = found.submodule_search_locations or [found.origin or ""]
-                yield from (Path(place) for place in places if os.path.exists(place))
+        if _is_editable(distribution):
+            yield from (distribution.read_text("top_level.txt") or "").split()
 
 
-def _ignored(folder: Path, names: list[str]) -> set[str]:
-    if not any((path / ".git").exists() for path in (folder, *folder.parents)):
-        return set()
-    try:
-        done = subprocess.run(["git", "check-ignore", "-z", "--stdin"], cwd=folder, check=False,
-                              input=b"\0".join(map(os.fsencode, names)), capture_output=True)
-    except FileNotFoundError:
-        raise Failed(f"git must tell which files of {folder} are private; install git") from None
-    if done.returncode > 1:
-        raise Failed(f"git fails in {folder}: {os.fsdecode(done.stderr).strip()}")
-    return set(map(os.fsdecode, done.stdout.split(b"\0")))
+def _own_places(working_folder: Path) -> Iterator[Path]:
+    """Only those that an import finds here. On the machine, they come first on the path."""
+    for name in sorted({*_own_names(working_folder)} - {"__main__", "viaduct"}):
+        if name.isidentifier() and (found := importlib.util.find_spec(name)):
+            places = found.submodule_search_locations or [found.origin or "built-in"]
+            yield from (Path(place) for place in places
+                        if os.path.isabs(place) and _is_own(Path(place).resolve()))
 
 
-def own_files(working_folder: Path) -> dict[Path, list[str]]:
-    """By folder, the files of the user's own packages. As with the script's files, hidden ones,
-    those that git ignores, and those with the name of a credential stay."""
-    found: dict[Path, list[str]] = {}
-    taken = {"viaduct"}
+def _files_of(place: Path, is_in_package: bool = False) -> Iterator[Path]:
+    """A folder without __init__.py may be anything, so only its code counts."""
+    if place.name.startswith(".") or place.name == "__pycache__":
+        return
+    if place.is_dir() and not any((place / sign).exists() for sign in ("pyvenv.cfg", "state/job")):
+        is_in_package |= (place / "__init__.py").exists()
+        for entry in sorted(place.iterdir()):
+            if not (entry.is_symlink() and place.resolve().is_relative_to(entry.resolve())):
+                yield from _files_of(entry, is_in_package)
+    elif place.is_file() and (is_in_package or place.suffix == ".py"):
+        yield place
+
+
+def _ignored(paths: list[Path]) -> set[Path]:
+    """Asks the nearest repository of each file, which may be a submodule."""
+    @functools.cache
+    def repository(folder: Path) -> Path | None:
+        if (folder / ".git").exists():
+            return folder
+        return repository(folder.parent) if folder != folder.parent else None
+
+    asked: dict[Path, dict[bytes, Path]] = {}
+    for path in paths:
+        real = path.parent.resolve() / path.name
+        if top := repository(real.parent):
+            asked.setdefault(top, {})[os.fsencode(real)] = path
+    found: set[Path] = set()
+    for top, names in asked.items():
+        try:
+            done = subprocess.run(["git", "check-ignore", "-z", "--stdin"], cwd=top, check=False,
+                                  input=b"\0".join(names), capture_output=True)
+        except FileNotFoundError:
+            raise Failed(f"git must tell which files of {top} are private; install git") from None
+        if done.returncode > 1:
+            raise Failed(f"git fails in {top}: {os.fsdecode(done.stderr).strip()}")
+        found |= {names[name] for name in done.stdout.split(b"\0") if name}
+    return found
+
+
+def own_files(working_folder: Path) -> dict[str, Path]:
+    """By name, the folder of each file of the user's own packages. As with the script's files,
+    hidden ones, those that git ignores, and those with the name of a credential stay."""
+    found: dict[str, Path] = {}
     for place in _own_places(working_folder):
-        if place.name in taken:
-            continue
-        taken.add(place.name)
-        paths = [path.relative_to(place.parent)
-                 for path in (place, *sorted(place.rglob("*"))) if path.is_file()]
-        names = [str(path) for path in paths
-                 if not any(part.startswith(".") or part == "__pycache__" for part in path.parts)
-                 and (path.suffix == ".py" or not CREDENTIAL.search(str(path).lower()))]
-        ignored = _ignored(place.parent, names)
-        found.setdefault(place.parent, []).extend(
-            name for name in names if name not in ignored or BUILT.fullmatch(name))
-    return {folder: names for folder, names in found.items() if names}
+        paths = {str(path.relative_to(place.parent)): path for path in _files_of(place)}
+        ignored = _ignored(list(paths.values()))
+        for name, path in paths.items():
+            if (path not in ignored or BUILT.fullmatch(name)) and \
+                    (path.suffix == ".py" or not CREDENTIAL.search(name.lower())):
+                found.setdefault(name, place.parent)
+    return found
+
+
+# ---- across processes ----
+@dataclass(frozen=True)
+class Inventory:
+    version: str = ""       # of Python, as in 3.11
+    torch_cuda: str | None = None
+    installed: dict[str, Package] = field(default_factory=dict)
+    own: dict[str, Path] = field(default_factory=dict)
+
+
+def main() -> None:
+    """Runs in the Python of the ranks. Arguments: the file for the answer, and whether it must have
+    the installed packages."""
+    answer: Inventory | Failed
+    try:
+        answer = Inventory("{}.{}".format(*sys.version_info), torch_cuda(),
+                           installed() if sys.argv[2] else {}, own_files(Path.cwd()))
+    except Failed as why:
+        answer = why
+    Path(sys.argv[1]).write_bytes(pickle.dumps(answer, 4))
+
+
+def take_inventory(start: Start, with_installed: bool) -> Inventory:
+    """The relay may have another Python than the run, and must see what was installed since."""
+    if not start.python or not os.path.exists(start.python):
+        if with_installed:
+            raise Failed(f"the run's Python, {start.python}, does not exist here; use `setup`")
+        return Inventory()
+    # Modules along a relative path travel with the script.
+    path = [str(PACKAGE.parent)] * (PACKAGE.parent.name not in INSTALLED)
+    path += filter(os.path.isabs, start.python_path.split(":"))
+    code = f"import sys; del sys.path[0]; from {__name__} import main; main()"
+    environment = {**os.environ, "PYTHONPATH": ":".join(path), "PYTHONSAFEPATH": ""}
+    with tempfile.NamedTemporaryFile(dir="/dev/shm") as answer, \
+            Child([start.python, "-c", code, answer.name, "1" * with_installed], cwd=start.folder,
+                  env=environment) as child:
+        if child.wait():
+            raise Failed(f"cannot list your packages: {last_words(child.errors())}")
+        found: Inventory | Failed = pickle.loads(answer.read())
+    if isinstance(found, Failed):
+        raise found
+    return found

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from . import fitness, packages
+from . import fitness
 from .binaries import Kit
 from .cargo import Cargo, File, size_text
 from .children import Tick
@@ -75,7 +75,7 @@ class Preparation:
         return fitness.Needs(
             platform.machine(), max((kit.oldest_glibc() for kit in self._kits()), default=(2,)),
             sum(sizes) + SPARE_BYTES, site["gpus"], site["may_use_gpus"], "torch" in cargo.packages,
-            packages.torch_cuda())
+            cargo.cuda)
 
     def faults(self) -> list[tuple[str, str]]:
         needs = self.needs()
@@ -111,7 +111,7 @@ class Preparation:
         size = size_text(sum(known[name].size_bytes for name in pins))
         self._say(f"installs {len(pins)} packages with uv ({size})")
         request = {"uv": f"{self._root}/{uv.part}/bin/uv", "folder": folder, "pins": pins,
-                   "python": packages.VERSION, "options": [f"--torch-backend={backend[1]}"]
+                   "python": self._cargo.python, "options": [f"--torch-backend={backend[1]}"]
                    if backend else [],
                    "digests": {name: known[name].code_digest for name in pins
                                if known[name].code_digest}}
@@ -143,7 +143,7 @@ class Preparation:
         what = "your " + (", ".join(listed) if len(listed) <= 8 else f"{len(listed)} packages")
         self.transfers.send(what, [File.at(base, name) for base, name in paths
                                    if not name.startswith("..")],
-                            f"{folder}/lib/python{packages.VERSION}/site-packages", "--compress")
+                            f"{folder}/lib/python{self._cargo.python}/site-packages", "--compress")
         self.transfers.send("their commands", [File.at(path.parent, path.name) for path in commands
                                                if path.name not in scripts], f"{folder}/bin")
         self._host.ask("prepare.finish_environment", {"folder": folder, "scripts": scripts})

@@ -18,8 +18,10 @@ from .ssh import HOST
 EVALUATE = 'eval "$VIADUCT_COMMAND_TEXT"'
 # The outer shell outlives a relay that is killed. Its input holds a lock until the command has
 # ended, and no server that the command leaves behind inherits that lock.
-WATCHED = f"""(exec sh -c '{EVALUATE}' </dev/null >"$0.out" 2>"$0.err"); echo $? >"$0.code" """
-RELEASE_S = 900
+WATCHED = (f"""(exec timeout -k 10 "$1" sh -c '{EVALUATE}' </dev/null >"$0.out" 2>"$0.err"); """
+           'echo $? >"$0.code"')
+START_S, RELEASE_S = 1800, 900
+TIMED_OUT = "124"
 
 
 def _options(machine: Machine, command: str | None, nodes: int = 0) -> dict[str, Any]:
@@ -38,8 +40,8 @@ def begin_start(records: Records, machine: Machine, nodes: int) -> None:
     """The machine's record must be on the disk before."""
     with open(_stem(records, machine), "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        shell = subprocess.Popen(["sh", "-c", WATCHED, _stem(records, machine)], stdin=lock,
-                                 stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
+        shell = subprocess.Popen(["sh", "-c", WATCHED, _stem(records, machine), str(START_S)],
+                                 stdin=lock, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
                                  start_new_session=True, **_options(machine, machine.start, nodes))
     threading.Thread(target=shell.wait, daemon=True).start()
 
@@ -60,6 +62,8 @@ def await_start(records: Records, machine: Machine, tick: Tick) -> None:
 def started_hosts(records: Records, machine: Machine, nodes: int) -> list[str]:
     code, output, errors = ((records.read(f"{machine.name}.start.{kind}") or "").strip()
                             for kind in ("code", "out", "err"))
+    if code == TIMED_OUT:
+        raise Failed(f"rent.start has not ended within {START_S} s")
     if code != "0":
         raise Failed(f"rent.start has ended with code {code}: {last_words(errors or output)}"
                      if code else "rent.start was interrupted")

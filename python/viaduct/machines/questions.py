@@ -6,7 +6,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from . import packages
 from .cargo import Cargo, size_text
 from .errors import Failed, Unreachable
 from .preparation import Preparation
@@ -57,7 +56,7 @@ def _lines(cargo: Cargo, start: Start) -> Iterator[str]:
     yield f"this build of Viaduct ({size_text(cargo.viaduct.size_bytes)}), and the site's token"
     if cargo.environment:
         own = [name for name, each in cargo.packages.items() if not each.is_from_index]
-        yield (f"Python {packages.VERSION} with your {len(cargo.packages)} packages "
+        yield (f"Python {cargo.python} with your {len(cargo.packages)} packages "
                f"({size_text(cargo.parts[cargo.environment])}); it downloads them, and gets a copy "
                "of each that no index has" + f", such as {_some(own)}" * bool(own))
     else:

@@ -4,6 +4,7 @@ run/machines_orders.c writes what is wanted. The relay writes all others.
 """
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import json
 import os
@@ -41,6 +42,8 @@ class Start:
     id: str
     name: str
     is_queued: bool
+    python: str | None          # of the ranks
+    python_path: str
     sites: dict[str, dict[str, Any]]
     folder: str
     saves: str | None
@@ -105,12 +108,18 @@ class Records:
         if self.is_deleted():
             return
         draft = self.folder / f".{name}.{secrets.token_hex(4)}"
-        with open(draft, "w", errors="replace") as file:
-            file.write(text)
-            file.flush()
-            os.fsync(file.fileno())
-        draft.replace(self.folder / name)
+        try:
+            draft.write_text(text, errors="replace")
+            sync(draft)
+            draft.replace(self.folder / name)
+        finally:
+            draft.unlink(missing_ok=True)
         sync(self.folder)
+
+    def note(self, name: str, text: str) -> None:
+        """For what may be lost. A full disk must not prevent a release."""
+        with contextlib.suppress(OSError):
+            self.write(name, text)
 
     def remove(self, *patterns: str) -> None:
         for pattern in patterns:
@@ -118,18 +127,21 @@ class Records:
                 path.unlink(missing_ok=True)
 
     def is_deleted(self) -> bool:
-        return not self.folder.is_dir()
+        """On NFS, the folder outlasts that for as long as the relay has its lock open."""
+        return bool(self.id) and self.read("id") is None
 
     def take_over(self) -> None:
         """Finds the ID of this run's machines. A copy of a run must not touch its original's."""
         here, stored = os.getcwd(), self.read("id")
-        self.id, _, home = (stored or "").partition(" ")
+        found, _, home = (stored or "").partition(" ")
         other = Path(home) / self.folder / "id"
         if not stored or (home != here and other.exists() and not os.path.samefile(home, here)
-                          and fresh.read_text(other).startswith(self.id)):
+                          and fresh.read_text(other).startswith(found)):
             self.remove("*.rented", "*.since", "*.tally", "*.failed", "*.state")
-            self.id = secrets.token_hex(4)
-        self.write("id", f"{self.id} {here}")
+            found = secrets.token_hex(4)
+        if stored != f"{found} {here}":
+            self.write("id", f"{found} {here}")
+        self.id = found
 
     def _order(self, name: str) -> dict[str, Any] | None:
         text = self.read(name)
@@ -150,10 +162,12 @@ class Records:
         return [Machine(**{key: value for key, value in each.items() if key != "format"})
                 for each in found]
 
-    def store(self, machine: Machine) -> None:
+    def store(self, machine: Machine, may_fail: bool = True) -> None:
+        """may_fail: after a crash, the earlier record would only lead to more caution."""
         if machine.release:
-            self.write(f"{machine.name}.rented",
-                       json.dumps({"format": FORMAT, **dataclasses.asdict(machine)}, indent=1))
+            (self.note if may_fail else self.write)(
+                f"{machine.name}.rented",
+                json.dumps({"format": FORMAT, **dataclasses.asdict(machine)}, indent=1))
 
     def forget(self, machine: Machine) -> None:
         self.remove(f"{machine.name}.rented", f"{machine.name}.start*",
@@ -162,12 +176,12 @@ class Records:
     # ---- the time for which a site has had a machine ----
     def begin_holding(self, site: str, unix_s: int) -> None:
         if self.read(f"{site}.since") is None:
-            self.write(f"{site}.since", f"{unix_s}\n")
+            self.note(f"{site}.since", f"{unix_s}\n")
 
     def end_holding(self, site: str) -> None:
         if since := self.read(f"{site}.since"):
             earlier = self.read(f"{site}.held") or ""
-            self.write(f"{site}.held", f"{earlier}{since.strip()} {int(time.time())}\n")
+            self.note(f"{site}.held", f"{earlier}{since.strip()} {int(time.time())}\n")
             self.remove(f"{site}.since")
 
 
@@ -188,4 +202,4 @@ class Tally:
         return Tally(**json.loads(records.read(f"{site}.tally") or "{}"))
 
     def store(self, records: Records, site: str) -> None:
-        records.write(f"{site}.tally", json.dumps(dataclasses.asdict(self)))
+        records.note(f"{site}.tally", json.dumps(dataclasses.asdict(self)))

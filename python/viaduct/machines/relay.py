@@ -23,13 +23,14 @@ ALONE_S = 60        # without a run and without a machine, it ends after so long
 
 def _take_lock(records: Records, name: str) -> None:
     """The newest relay wins, because it has the user's present environment. Keeps the lock."""
-    records.write("relay", name)
+    records.remove("relay")     # on a full disk, an older name must not stay
+    records.note("relay", name)
     lock, until = os.open(records.folder / "lock", os.O_RDWR | os.O_CREAT, 0o600), time.monotonic()
     while True:
         try:
             return fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            if records.read("relay") != name:
+            if records.read("relay") != name:       # a newer one waits, or the disk is full
                 sys.exit(0)
             if time.monotonic() > until + TAKE_OVER_S:
                 sys.exit("viaduct: an earlier relay of this run does not end; kill it")

@@ -4,7 +4,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import re
 import shutil
 import time
 from collections.abc import Callable, Collection
@@ -23,30 +22,22 @@ LEAVE_S = 30        # no tunnel is open, so the site has nothing to save
 RELEASE_TRIES = 3
 
 
-def connect(stack: contextlib.ExitStack, records: Records, machine: Machine, tick: Tick, say: Say,
-            **options: int) -> list[Host]:
+def connect(stack: contextlib.ExitStack, records: Records, machine: Machine, name: str, tick: Tick,
+            say: Say, **options: int) -> Host:
     """Trusts a first key only until a machine that Viaduct has started has answered."""
     known_hosts = records.folder / f"{machine.name}.known_hosts" if machine.start else None
-    hosts = [stack.enter_context(Host(name, tick, say)) for name in machine.hosts]
-    for host in hosts:
-        try:
-            host.connect(known_hosts, bool(machine.start) and not machine.has_answered, **options)
-        except Unreachable as why:
-            raise Unreachable(f"cannot reach {host.name}: {why}") from None
-    machine.has_answered = True
-    records.store(machine)
-    return hosts
+    host = stack.enter_context(Host(name, tick, say))
+    try:
+        host.connect(known_hosts, bool(machine.start) and not machine.has_answered, **options)
+    except Unreachable as why:
+        raise Unreachable(f"cannot reach {name}: {why}") from None
+    return host
 
 
 def fetched_copy(records: Records, site: str) -> dict[str, Any] | None:
     """The newest checkpoint that was fetched from a machine of that site."""
     copy = json.loads(records.read(f"{site}.fetched") or "null")
     return copy if copy and os.path.isdir(copy["path"]) else None
-
-
-def _literal(path: str) -> str:
-    """As a pattern of rsync, in which a backslash counts only beside a wildcard."""
-    return re.sub(r"([*?\[\\])", r"\\\1", path) if re.search(r"[*?\[]", path) else path
 
 
 class Retirement:
@@ -85,13 +76,14 @@ class Retirement:
         folder = Path("fetched", machine.name)
         self._fetch_copy(host, transfers, folder)
         is_encrypted = bool(start and start.key)        # so nothing plain enters the run directory
-        staying = [*start.inputs, *start.local] if start else []
+        staying = list(start.local) if start else []
         if is_encrypted and start and start.saves:
             staying.append(start.saves)
+        names = host.ask("prepare.own_files", {"folder": machine.run_folder, "staying": staying})
+        # With a part of a file, rsync would show the machine checksums of the user's file.
         transfers.fetch("its files", f"{machine.run_folder}/work", folder / "files", "--checksum",
-                        "--no-times", "--no-perms", f"--compare-dest={machine.directory}",
-                        "--exclude=__pycache__", "--exclude=.viaduct-*",
-                        *(f"--exclude=/{_literal(os.path.normpath(name))}" for name in staying))
+                        "--whole-file", "--no-times", "--no-perms",
+                        f"--compare-dest={machine.directory}", names=names)
         if not is_encrypted:
             transfers.fetch("its logs", machine.run_folder or "", folder, "--include=/join.*.out",
                             "--include=/site/", "--include=/site/log/***", "--exclude=*")
@@ -105,11 +97,18 @@ class Retirement:
         machine, start = self.machine, self._run.start
         uploads_s = start.grace_s if start and start.has_hub and start.has_store else 2
         with contextlib.ExitStack() as stack:
-            hosts = connect(stack, self._records, machine, self._tick, self._say, count=1)
-            for node, host in enumerate(hosts):
-                host.ask("attend.stop", {"folder": machine.run_folder, "node": node,
-                                         "first_wait_s": uploads_s * self._run.has_ended,
-                                         "grace_s": LEAVE_S})
+            hosts: list[Host] = []
+            for node, name in enumerate(machine.hosts):     # any of them sees the shared folder
+                try:
+                    host = connect(stack, self._records, machine, name, self._tick, self._say,
+                                   count=1)
+                    host.ask("attend.stop", {"folder": machine.run_folder, "node": node,
+                                             "first_wait_s": uploads_s * self._run.has_ended,
+                                             "grace_s": LEAVE_S})
+                    hosts.append(host)
+                except Unreachable:
+                    if not hosts and name == machine.hosts[-1]:
+                        raise
             place = {"folder": machine.folder, "run": os.path.basename(machine.run_folder or "")}
             if machine.release and hosts[0].ask("prepare.ready", place):
                 self._fetch(hosts[0])
@@ -164,6 +163,8 @@ class Retirement:
         machine.is_leaving = True
         records.store(machine)
         if machine.start and not machine.hosts:
+            if records.read(f"{machine.name}.start.code") is None:
+                self._say(f"waits for the end of rent.start, and then releases {machine.name}")
             provider.await_start(records, machine, self._tick)
         has_files = machine.has_joined and not machine.is_fetched and not records.is_deleted()
         if not machine.release:

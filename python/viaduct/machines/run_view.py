@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import re
 import subprocess
@@ -14,7 +15,7 @@ from .records import Records, Start
 
 STATUS_S = 3        # between two questions
 QUEUE_S = 60
-BEGIN_S = 30        # a start counts as running for so long, before its coordinator answers
+SEEN_S = 30         # a run counts as live for so long after a sign of its supervisor
 ANSWER_S = 60
 
 
@@ -44,11 +45,12 @@ class RunView:
         self.gateway: str | None = None     # HOST:PORT
         self.has_ended = False
         self.has_slurm_job = bool(_text("slurm/id"))        # in the queue, or running
-        self._began = self._asked_slurm = 0.0
+        self._seen = self._asked_slurm = self._answered = -math.inf
+        self._beat = _text("state/owner")
 
     @property
     def is_live(self) -> bool:
-        return self.status.get("status") == "running" or time.monotonic() < self._began + BEGIN_S
+        return self.status.get("status") == "running" or time.monotonic() < self._seen + SEEN_S
 
     @property
     def trains(self) -> bool:
@@ -59,14 +61,17 @@ class RunView:
         self.has_ended = self._records.is_deleted() or self._records.read("ended") is not None
         if start and (not self.start or start.id != self.start.id):
             self.status, self.start = {}, start
-            self._began = 0 if start.is_queued else time.monotonic()
+            self._seen = -math.inf if start.is_queued else time.monotonic()
+        if (beat := _text("state/owner")) != self._beat:
+            self._beat, self._seen = beat, time.monotonic()
         found = re.match(r"tls:([\w.:\[\]-]+:\d+)", _text("state/coordinator.addr"))
         self.gateway = found[1] if found else None
 
     def ask(self) -> None:
-        """A question without an answer changes nothing."""
         if answer := _output(self.program, "status", "--json", "."):
-            self.status = json.loads(answer)
+            self.status, self._answered = json.loads(answer), time.monotonic()
+        elif time.monotonic() > self._answered + ANSWER_S:
+            self.status = {}
         if self.is_live:
             self.has_slurm_job, self._asked_slurm = bool(_text("slurm/id")), time.monotonic()
         elif self.has_slurm_job and time.monotonic() > self._asked_slurm + QUEUE_S:

@@ -13,6 +13,7 @@ from typing import Any
 from .. import console
 from . import provider
 from .attendance import Attendance
+from .cargo import find_tools
 from .children import last_words
 from .decisions import Action, Facts, decide, is_lost, pause_s, waits_for_others
 from .errors import Failed, Interrupted, Unreachable
@@ -51,7 +52,7 @@ class Site(threading.Thread):
         self._kept_lock = threading.Lock()
         self._failures = self._tries = 0
         self._attempt = secrets.token_hex(4)
-        self._said = ""
+        self._said = self._silence = ""
         self.read_given()
         if not self._machine:
             records.end_holding(name)
@@ -68,9 +69,9 @@ class Site(threading.Thread):
     def say(self, text: str) -> None:
         if text != self._said:
             self._said = text
-            with contextlib.suppress(OSError):      # a full disk must not prevent a release
+            with contextlib.suppress(OSError):
                 console.say(f"site {self.name}: {text}", sys.stdout)
-                self._records.write(f"{self.name}.state", f"site {self.name}: {text}\n")
+            self._records.note(f"{self.name}.state", f"site {self.name}: {text}\n")
 
     # ---- facts ----
     @property
@@ -83,8 +84,8 @@ class Site(threading.Thread):
         return bool(start and self.name in start.sites and self._given and not self._has_failed
                     and not self._tally.is_drained and self._rests_in != start.id
                     # A new machine would only wait for the save of the one that is kept.
-                    and not (start.has_hub and any(each.last_step and not each.is_fetched
-                                                   for each in self._kept)))
+                    and not (start.has_hub and any(each.start and each.last_step
+                                                   and not each.is_fetched for each in self._kept)))
 
     def _is_needed(self) -> bool:
         run, given = self._run, self._given
@@ -134,8 +135,7 @@ class Site(threading.Thread):
     def _give_up(self, cause: str) -> None:
         self.say(f"error: {cause}")
         self._has_failed = self._is_unfit = True
-        with contextlib.suppress(OSError):
-            self._records.write(f"{self.name}.failed", f"site {self.name}: error: {cause}\n")
+        self._records.note(f"{self.name}.failed", f"site {self.name}: error: {cause}\n")
 
     def _count_loss(self, cause: str, given: Given) -> None:
         self._is_unfit = True
@@ -147,13 +147,26 @@ class Site(threading.Thread):
             self._give_up(cause + (f"; rent.replacements ({given.replacements}) allows no other "
                                    "machine" if given.start else ""))
 
+    def _is_users_own(self, machine: Machine) -> bool:
+        """Whether the spec names its hosts, so that the site would use them again."""
+        return bool(self._given and not machine.start and machine.hosts == self._given.hosts)
+
     def _start(self, given: Given) -> None:
         start = self._run.start
         assert start
+        find_tools(start, given)
         name = f"viaduct-{self.name[:20].rstrip('-')}-{self._records.id}-{secrets.token_hex(2)}"
-        machine = Machine(name, self.name, given.folder, start.folder, list(given.hosts),
-                          given.start, given.release)
-        self._records.store(machine)
+        with self._kept_lock:
+            same = next(filter(self._is_users_own, self._kept), None)
+            machine = Machine(same.name if same else name, self.name, given.folder, start.folder,
+                              list(given.hosts), given.start, given.release)
+            if same:
+                machine.run_folder, machine.rsync = same.run_folder, same.rsync
+                machine.has_joined = same.has_joined
+            self._records.store(machine, may_fail=False)
+            self._kept = [each for each in self._kept if each is not same]
+            if same and not machine.release:
+                self._records.forget(same)
         self._machine, self._silent_since, self._failures = machine, None, 0
         self._is_unfit = self._is_warned = False
         if machine.release:
@@ -215,7 +228,10 @@ class Site(threading.Thread):
         if not machine.hosts and not self._learn_hosts(machine, given):
             return
         with contextlib.ExitStack() as stack:
-            hosts = connect(stack, self._records, machine, self._tick, self.say)
+            hosts = [connect(stack, self._records, machine, name, self._tick, self.say)
+                     for name in machine.hosts]
+            machine.has_answered = True
+            self._records.store(machine)
             self._tally.reached = list(machine.hosts)
             self._tally.store(self._records, self.name)
             self._silent_since, self.is_connected = None, True
@@ -236,6 +252,7 @@ class Site(threading.Thread):
         if not self._silent_since:
             self._silent_since, self._tries = time.monotonic(), 0
         self._tries += 1
+        self._silence = str(why)
         self.say(f"{why}; tries again" if machine.has_answered or not machine.start
                  else f"waits for {', '.join(machine.hosts)} to answer ({why})")
         self._pause(pause_s(self._tries))
@@ -257,8 +274,11 @@ class Site(threading.Thread):
     def _retire(self, machine: Machine, facts: Facts) -> None:
         given = self._given
         if given and is_lost(facts) and not facts.has_ended and not facts.is_unfit:
-            self._count_loss(f"machine {machine.name} has not answered for {given.patience_s} s",
-                             given)
+            if "Permission denied" in self._silence:        # another machine would refuse it too
+                self._give_up(self._silence)
+            else:
+                self._count_loss(f"machine {machine.name} has not answered for "
+                                 f"{given.patience_s} s", given)
         elif facts.idle_s > facts.idle_limit_s and not facts.has_ended and machine.release:
             self.say(f"the run has had no use for its machine for {facts.idle_s:.0f} s")
         patience_s = 0 if self._is_warned else (facts.patience_s or 0) - facts.silent_s
@@ -300,8 +320,10 @@ class Site(threading.Thread):
         return action is not Action.END
 
     def _try_kept(self) -> None:
-        with self._kept_lock:
+        with self._kept_lock, contextlib.suppress(OSError):
             for machine in list(self._kept):
+                if self._is_users_own(machine) and self._is_needed() and not self._run.has_ended:
+                    continue
                 is_forgotten = self._records.read(f"{machine.name}.rented") is None
                 if (is_forgotten and not self._records.is_deleted()) or \
                         self._retirement(machine).attempt(0):
@@ -310,7 +332,7 @@ class Site(threading.Thread):
     def _tend_kept(self) -> None:
         """Runs beside the site's own thread, which may be busy with the next machine."""
         while not self._is_replaced.wait(KEPT_S) and self.is_alive():
-            with contextlib.suppress(Replaced, OSError):
+            with contextlib.suppress(Replaced):
                 self._try_kept()
 
     def run(self) -> None:

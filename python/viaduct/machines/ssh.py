@@ -196,7 +196,10 @@ class Host(contextlib.ExitStack):
 
     def check_rsync(self, copy: Child) -> None:
         if copy.code:
-            self.ask("prepare.answer", {})      # raises Unreachable if that is the cause
+            self.ask("prepare.answer", {})      # these two raise Unreachable if that is the cause
+            self.check()
+            if copy.code == SSH_FAILED:
+                raise Unreachable(last_words(copy.errors(), 1))
             raise Failed(f"rsync has failed: {last_words(copy.errors(), 4)}")
 
     # ---- tunnels ----

@@ -5,7 +5,7 @@ import contextlib
 import os
 import re
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from .cargo import File, size_text
@@ -27,6 +27,11 @@ def _shares(files: Sequence[File], count: int) -> list[list[File]]:
         shares[lightest].append(file)
         sizes[lightest] += file.size_bytes + 1
     return [share for share in shares if share]
+
+
+def _listing(names: Iterable[str]) -> bytes:
+    """rsync takes a name that begins with # for a comment."""
+    return b"".join(b"./" + os.fsencode(name) + b"\0" for name in names)
 
 
 class Transfers:
@@ -62,20 +67,22 @@ class Transfers:
                     connection, self._rsync,
                     ["--copy-links", "--no-implied-dirs", "--from0", "--files-from=-", *options,
                      f"{folder.absolute()}/", f"machine:{target}/"],
-                    b"".join(b"./" + os.fsencode(file.name) + b"\0" for file in share)))
+                    _listing(file.name for file in share)))
                     for connection, share in enumerate(_shares(chosen, self._host.connections))]
                 self._follow(copies, f"receives {what}", done_bytes, total_bytes)
                 for copy in copies:
                     self._host.check_rsync(copy)
             done_bytes += sum(file.size_bytes for file in chosen)
 
-    def fetch(self, what: str, source: str, target: Path, *options: str) -> None:
+    def fetch(self, what: str, source: str, target: Path, *options: str,
+              names: Sequence[str] | None = None) -> None:
         """Takes only plain files and folders, and links that stay inside. They are on the disk when
-        it returns."""
+        it returns. names: only these."""
         target.mkdir(parents=True, exist_ok=True)
-        words = ["--recursive", "--links", "--safe-links", "--chmod=ug-s,u+rwX", *options,
+        which = ["--recursive"] if names is None else ["--from0", "--files-from=-"]
+        words = [*which, "--links", "--safe-links", "--chmod=ug-s,u+rwX", *options,
                  f"machine:{source}/", f"{target.absolute()}/"]
-        with self._host.rsync(0, self._rsync, words) as copy:
+        with self._host.rsync(0, self._rsync, words, _listing(names or ())) as copy:
             self._follow([copy], f"sends {what}")
             if copy.code != SOURCE_VANISHED:
                 self._host.check_rsync(copy)

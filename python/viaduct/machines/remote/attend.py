@@ -18,6 +18,7 @@ import socket
 import stat
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 from pathlib import Path
@@ -167,8 +168,7 @@ def _environment(say: Say, run: Path, setup: str | None, python: str | None) -> 
     say("runs its `setup`")
     # A login shell knows `module`. The variables leave by a descriptor of their own.
     script = 'set -e; eval "$VIADUCT_SETUP"; unset VIADUCT_SETUP; env -0 >/dev/fd/$0'
-    with open(os.memfd_create("variables"), "rb") as variables, \
-            open(os.memfd_create("output"), "rb") as output:
+    with tempfile.TemporaryFile() as variables, tempfile.TemporaryFile() as output:
         shell = shutil.which("bash") or "sh"
         code = subprocess.call([shell, "-lc", script, str(variables.fileno())],
                                cwd=run / "work", env={**found, "VIADUCT_SETUP": setup or ""},

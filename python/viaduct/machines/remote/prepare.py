@@ -218,3 +218,19 @@ def settle(say: Say, ready: dict[str, Any], cache: str, inputs: list[str], own: 
                 run / "inputs.json")
     (run / "ready.new").write_text(json.dumps(ready))
     (run / "ready.new").replace(run / "ready")
+
+
+def own_files(say: Say, folder: str, staying: list[str]) -> list[str]:
+    """The files of the working folder, except for the inputs that nobody has written since."""
+    work, listing = Path(folder, "work"), Path(folder, "inputs.json")
+    inputs, linked_s = set(json.loads(listing.read_text())), listing.stat().st_mtime
+    left_out = {os.path.normpath(work / name) for name in staying}
+    found = []
+    for above, folders, files in os.walk(work):
+        folders[:] = [name for name in folders
+                      if name != "__pycache__" and os.path.join(above, name) not in left_out]
+        for path in (f"{above}/{name}" for name in files if not name.startswith(".viaduct")):
+            name = path[len(str(work)) + 1:]
+            if path not in left_out and (name not in inputs or os.lstat(path).st_mtime > linked_s):
+                found.append(name)
+    return found
