@@ -10,7 +10,7 @@
 #include "launch/launch.h"
 #include "run/joining.h"
 
-enum { PYTHON_MS = 20000, PATH_BYTES = 2 * PATH_MAX, WORDS_MAX = 8, SAID_BYTES = 4096 };
+enum { PYTHON_MS = 120000, PATH_BYTES = 2 * PATH_MAX, WORDS_MAX = 8, SAID_BYTES = 4096 };
 #define ABSENT "absent modules: " /* python/viaduct/needed_modules.py */
 
 /* ---- the program ---- */

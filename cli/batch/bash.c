@@ -125,7 +125,8 @@ static const char *take_braces(struct bash_reader *r, const char **name)
     const char *rest = batch_text(b, "%.*s", (int)(r->at - from) - (r->at > from), from);
     if (!*rest || batch_is_among(rest, "[@]|[*]"))
         return value;
-    if (strncmp(rest, ":-", 2) != 0)
+    if (strncmp(rest, ":-", 2) != 0 ||
+        (!value && isalpha((unsigned char)**name) && r->state->has_unseen))
         return unknown;
     if (value && *value)
         return value;

@@ -25,6 +25,11 @@ static void begin(struct walk *w, struct bash_state *s, const char *text, const 
 {
     w->reader = (struct bash_reader){.state = s, .at = text, .line = 1};
     w->depth = w->number = s->variable_count = 0;
+    s->has_unseen = false;
+    for (const struct batch_item *i = s->batch->item; i < s->batch->item + s->batch->item_count;
+         i++)
+        s->has_unseen |= i->place == BATCH_SLURM && strcmp(i->name, "export") == 0 &&
+                         (!i->value || strchr(i->value, '='));
     assign_count(s, "SLURM_NNODES|SLURM_JOB_NUM_NODES", sbatch_nodes(r));
     assign_count(s, "SLURM_GPUS_ON_NODE|SLURM_GPUS_PER_NODE", sbatch_node_gpus(r));
     assign_count(s, "SLURM_NTASKS_PER_NODE", r->node_tasks);
@@ -94,11 +99,28 @@ static bool follow_assignments(struct walk *w)
     return true;
 }
 
+/* A file that the script reads may set any variable, unless it only activates an environment. */
+static void follow_source(struct bash_state *s, const struct bash_command *c)
+{
+    if (c->count < 2 || !batch_is_among(c->word[0], "source|."))
+        return;
+    const char *slash = strrchr(c->word[1], '/');
+    if (batch_is_among(slash ? slash + 1 : c->word[1],
+                       "activate|conda.sh|.bashrc|.bash_profile|.profile|profile|modules.sh"))
+        return;
+    s->has_unseen = true;
+    for (unsigned i = 0; i < s->variable_count; i++)
+        if (strncmp(s->variable[i].name, "SLURM", strlen("SLURM")) != 0 &&
+            strcmp(s->variable[i].name, "PWD") != 0)
+            s->variable[i].value = batch_text(s->batch, "%c", MARK_UNKNOWN);
+}
+
 /* The next command that is no assignment. */
 static bool next_command(struct walk *w)
 {
     while (bash_next(&w->reader, &w->command)) {
         follow_keywords(w);
+        follow_source(w->reader.state, &w->command);
         if (w->command.count && !follow_assignments(w))
             return ++w->number;
     }

@@ -28,6 +28,7 @@ struct bash_state {
         const char *name, *value;
     } variable[BATCH_ITEMS_MAX];
     unsigned variable_count;
+    bool has_unseen; /* variables from another file, or from --export */
 };
 
 struct bash_reader {

@@ -1,4 +1,4 @@
-"""Finds the modules that a program is certain to import, without running any of it. No torch.
+"""Finds the modules that a program is certain to import, without running its own code. No torch.
 
     python -m viaduct.needed_modules DIR WORD ...
 
@@ -8,6 +8,7 @@ DIR is the folder of a joined site, and the words are those that would follow `p
 from __future__ import annotations
 
 import ast
+import contextlib
 import importlib.machinery
 import importlib.util
 import os
@@ -59,6 +60,17 @@ class Survey:
 
     def absent(self) -> list[str]:
         return [name for name, is_there in self.packages.items() if not is_there]
+
+    def try_again(self) -> None:
+        """An installed package may make others importable, as Ray does with those that it ships."""
+        for name, spec in self._specs.items():
+            if not self.absent():
+                return
+            if spec and spec.origin and not self._is_own(spec.origin):
+                with contextlib.suppress(Exception):
+                    importlib.import_module(name)
+            elif not spec and name in self.packages:
+                self._find_top(name)
 
     def read(self, path: str, package: str = "") -> None:
         """Raises OSError, SyntaxError or ValueError if this Python cannot read that file."""
@@ -132,6 +144,7 @@ def absent_for(site_dir: str, words: Sequence[str]) -> list[str]:
         survey.follow(f"{rest[0]}.__main__")
     if not _NEED_TORCH.isdisjoint(survey.packages):
         survey.follow("torch")
+    survey.try_again()
     return survey.absent()
 
 

@@ -99,6 +99,10 @@ def test_counts(folder: Path, options: str, command: str, site: dict) -> None:
     ("for a in 1 2; do python main.py a*; done", ["main.py", "aCHANGE_ME"], "runs it once"),
     ("A='--x 1'\nA+=' --y'\npython main.py $A \"$A\" ''", ["main.py", "--x", "1", "--y",
                                                             "--x 1 --y", ""], ""),
+    ("A=1\n. c.sh\nC=3\npython main.py $A ${B:-2} $C", ["main.py", "CHANGE_ME", "CHANGE_ME", "3"],
+     "only the job"),
+    ("A=1\n. v/bin/activate\npython main.py $A ${B:-2}", ["main.py", "1", "2"], "inherits"),
+    ("#SBATCH --export=ALL,B=1\npython main.py ${B:-2}", ["main.py", "CHANGE_ME"], "only the job"),
     ("/opt/env/bin/python main.py", ["main.py"], "activate that environment"),
     ("srun -N1 python main.py", ["main.py"], "srun --nodes")])
 def test_commands(folder: Path, command: str, words: list[str], noted: str) -> None:

@@ -1,6 +1,7 @@
 """The rules for `via: ssh` that need no machine: the spec, fitness, and the relay's decisions."""
 import errno
 import json
+import os
 import subprocess
 import sys
 from types import SimpleNamespace
@@ -8,9 +9,10 @@ from types import SimpleNamespace
 import harness
 import pytest
 
-from viaduct.machines import decisions, fitness, packages, provider, records, ssh
+from viaduct.machines import cargo, decisions, fitness, packages, provider, records, ssh
 from viaduct.machines.decisions import Action, Facts
 from viaduct.machines.errors import Failed
+from viaduct.machines.remote import prepare
 from viaduct.machines.retirement import Retirement
 
 LAB = {"name": "lab", "ranks": 1}
@@ -147,6 +149,60 @@ def test_own_packages_are_those_that_an_import_finds(tmp_path):
     assert sorted(packages.take_inventory(start, False).own) == [
         "lone.py", "pkg/__init__.py", "pkg/inner/code.py", "pkg/table.csv",
         "space/part/__init__.py"]
+
+
+def test_a_link_does_not_carry_the_key_among_the_inputs(tmp_path):
+    (tmp_path / "data").mkdir()
+    for name in "key", "rows":
+        (tmp_path / name).touch()
+        (tmp_path / "data" / name).symlink_to(f"../{name}")
+    start = SimpleNamespace(folder=str(tmp_path), local=[], saves="", key="key", old_keys=[],
+                            inputs=["data"])
+    assert list(cargo.input_names(start)) == ["data/rows"]
+
+
+def test_each_start_sends_own_packages_as_its_ranks_import_them(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    texts = {"lib/used.py": "edited", "lib/table.csv": "old", "state/version": "1",
+             f"state/versions/1/imported{tmp_path.resolve()}/lib/used.py": "imported"}
+    for name, text in texts.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+
+    def sent(start):
+        files = [cargo.File.at(tmp_path / "lib", name) for name in ("table.csv", "used.py")]
+        return [(file.folder / file.name).read_text()
+                for file in cargo._frozen(files, tmp_path / "own" / start)]
+
+    assert sent("a") == ["old", "imported"]
+    (tmp_path / "lib/table.csv").write_text("new")
+    assert (sent("a"), sent("b")) == (["old", "imported"], ["new", "imported"])
+
+
+def test_a_new_start_keeps_what_the_program_wrote_among_its_inputs(tmp_path):
+    cache, run, said = tmp_path / "cache/inputs", tmp_path / "run", []
+    cache.mkdir(parents=True)
+    (tmp_path / "build").mkdir()
+
+    def start(*names):
+        for name in names:      # as rsync does
+            (cache / name).unlink(missing_ok=True)
+            (cache / name).write_text("sent")
+            os.utime(cache / name, (1, 1))
+        ready = {"folder": str(run), "build": str(tmp_path / "build"), "python": None}
+        prepare.settle(said.append, ready, str(cache.parent), list(names), [])
+
+    start("read", "written", "dropped")
+    start("read", "written", "dropped")
+    assert not said
+    os.utime(run / "inputs.json", (2, 2))
+    for name in "written", "dropped", "made":
+        (run / "work" / name).write_text("mine")
+    start("read", "written", "made")
+    kept = [run / "work" / name for name in sorted(prepare.own_files(print, str(run), []))]
+    assert [(path.name, path.read_text()) for path in kept] == [
+        ("dropped", "mine"), ("made", "mine"), ("written", "mine")]
+    assert (run / "work/written").read_text() == "sent" and len(said) == 1
 
 
 @pytest.fixture

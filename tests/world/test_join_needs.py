@@ -121,7 +121,7 @@ def absent(folder, files, *words):
     return subprocess.check_output(
         [sys.executable, "-S", "-m", "viaduct.needed_modules", folder,
          *(words or ["src/train.py"])],
-        cwd=folder, env={"PYTHONPATH": str(harness.ROOT / "python")},
+        cwd=folder, env={"PYTHONPATH": f"{harness.ROOT}/python:{folder}/site-packages"},
         text=True).partition(":")[2].replace(",", "").split()
 
 
@@ -136,6 +136,12 @@ def test_an_import_that_may_work_is_no_lack(tmp_path, source):
     assert not absent(tmp_path, {
         "src/train.py": source, "src/paths.py": "import site\nsite.addsitedir('lib')",
         "src/deep/paths.py": "import paths", "src/broken.py": "print 1"})
+
+
+def test_an_installed_package_may_bring_others(tmp_path):
+    files = {"src/train.py": "import lab, shipped, gone", "src/site-packages/shipped.py": "",
+             "site-packages/lab.py": "import sys; sys.path.append('src/site-packages')"}
+    assert absent(tmp_path, files) == ["gone"]
 
 
 def test_imports_are_followed_through_own_modules_without_running_them(tmp_path):

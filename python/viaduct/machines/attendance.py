@@ -55,8 +55,7 @@ class Attendance:
             ready = self._hosts[0].ask("prepare.ready", {"folder": machine.folder, "run": name})
             if ready or site not in start.sites:    # which must still hear of its removal
                 return ready
-        version = "".join((self._records.read("../version") or "").split()[:1])
-        snapshot = self._records.folder / f"{site}.own" / f"{self._given.id}-{version or start.id}"
+        snapshot = self._records.folder / f"{site}.own" / start.id
         work = Preparation(self._hosts, Cargo(self._run.program, start, self._given, snapshot),
                            start, self._given, site, name, self._tick, self._say)
         if work.ready and work.ready["start"] == start.id:      # by an earlier relay

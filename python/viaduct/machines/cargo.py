@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from ..world.version import pinned
 from . import packages
 from .binaries import Kit, find_tool, viaduct_kit
 from .errors import Failed
@@ -50,7 +51,7 @@ def input_names(start: Start) -> Iterator[str]:
 
     def walk(name: str, above: frozenset[str]) -> Iterator[str]:
         path = os.path.normpath(os.path.join(start.folder, name))
-        if path in left_out:
+        if path in left_out or (os.path.islink(path) and os.path.realpath(path) in left_out):
             return
         if os.path.isfile(path):
             yield os.path.normpath(name)
@@ -85,13 +86,16 @@ def find_tools(start: Start, given: Given) -> dict[str, Path]:
 
 def _frozen(files: list[File], snapshot: Path) -> list[File]:
     """The ranks import the text of their version, so a later machine must not get an edit."""
+    imported = f"{pinned.folder_of('.')}/{pinned.IMPORTED}"
     if not snapshot.exists():
         shutil.rmtree(snapshot.parent, ignore_errors=True)
         draft = snapshot.with_name("draft")
         draft.mkdir(parents=True)
         for file in files:
             (draft / file.name).parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy2(file.folder / file.name, draft / file.name)
+            real = os.path.realpath(file.folder / file.name)
+            shutil.copy2(imported + real if os.path.isfile(imported + real) else real,
+                         draft / file.name)
         draft.rename(snapshot)
     return [File.at(snapshot, str(path.relative_to(snapshot)))
             for path in sorted(snapshot.rglob("*")) if path.is_file()]
@@ -102,7 +106,7 @@ class Cargo:
 
     def __init__(self, program: Path, start: Start, given: Given,
                  snapshot: Path | None = None) -> None:
-        """snapshot: a folder that keeps the user's own packages for this version."""
+        """snapshot: a folder that keeps the user's own packages for this start."""
         tools = find_tools(start, given)
         working_folder = Path(start.folder).resolve()
         self.rsync = Kit("rsync", {"bin/rsync": tools["rsync"]})

@@ -196,8 +196,8 @@ class Site(threading.Thread):
         if outcome["is_emptied"]:
             self.say("its folder is gone, so Viaduct prepares the machine again")
         elif outcome["is_warned"]:
-            self._is_warned = True
             if given.start:
+                self._is_warned = True
                 return self._count_loss("`leave_when` has made its machine leave", given)
             self.say("`leave_when` has made it leave; it joins again when that command fails")
             self._pause(pause_s(self._failures))

@@ -202,6 +202,24 @@ def _link_files(sources: dict[str, Path], target: Path, listing: Path) -> None:
         os.link(source, path)
 
 
+def _set_aside(say: Say, sources: dict[str, Path], work: Path, listing: Path) -> None:
+    """Keeps each file that the program has written, and that _link_files would take away."""
+    if not listing.exists():
+        return
+    linked, linked_s = set(json.loads(listing.read_text())), listing.stat().st_mtime
+    aside = work / ".set-aside" / f"{linked_s:.6f}"
+    for name in linked | set(sources):
+        if not os.path.lexists(path := os.path.join(work, name)):
+            continue
+        found = os.lstat(path)
+        stays = name in sources and os.path.samestat(found, os.stat(sources[name]))
+        if not stays and (name not in linked or found.st_mtime > linked_s):
+            (aside / name).parent.mkdir(parents=True, exist_ok=True)
+            os.rename(path, aside / name)
+    if aside.exists():
+        say(f"keeps what the program has written among its inputs in {aside}")
+
+
 def settle(say: Say, ready: dict[str, Any], cache: str, inputs: list[str], own: list[str]) -> None:
     """Puts Viaduct, the user's own packages and the inputs into the folder of the run."""
     run, whole, python = Path(ready["folder"]), Path(ready["build"]), ready["python"]
@@ -214,8 +232,9 @@ def settle(say: Say, ready: dict[str, Any], cache: str, inputs: list[str], own: 
     # Viaduct puts that folder on the path of each Python that it starts.
     files.update({f"lib/viaduct/python/{name}": Path(cache, "packages", name) for name in own})
     _link_files(files, run / "viaduct", run / "viaduct.json")
-    _link_files({name: Path(cache, "inputs", name) for name in inputs}, run / "work",
-                run / "inputs.json")
+    files = {name: Path(cache, "inputs", name) for name in inputs}
+    _set_aside(say, files, run / "work", run / "inputs.json")
+    _link_files(files, run / "work", run / "inputs.json")
     (run / "ready.new").write_text(json.dumps(ready))
     (run / "ready.new").replace(run / "ready")
 
