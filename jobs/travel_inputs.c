@@ -105,7 +105,7 @@ static int add_path(struct walk *w, const char *name, bool is_named)
     if (travel_below(real, c->saves))
         return is_named ? refuse(w, name, "is in checkpoint.folder, which all sites share already")
                         : 0;
-    if (!choice_may_enter(c, BASE_WORK, name) || travel_below(real, c->registry))
+    if (!choice_may_enter(c, BASE_WORK, name) || strcmp(real, c->registry) == 0)
         return is_named ? refuse(w, name, "belongs to a run, a registry or installed packages") : 0;
     if (!S_ISDIR(st.st_mode) && !S_ISREG(st.st_mode))
         return is_named ? refuse(w, name, "is neither a file nor a folder") : 0;

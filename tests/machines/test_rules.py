@@ -151,6 +151,15 @@ def test_own_packages_are_those_that_an_import_finds(tmp_path):
         "space/part/__init__.py"]
 
 
+@pytest.mark.parametrize(("name", "code"), [("models/base", 0), ("models", 2)])
+def test_an_input_may_lie_in_the_folder_of_the_registry(program, tmp_path, name, code):
+    (tmp_path / "models/base").mkdir(parents=True)
+    (tmp_path / "models/base/config.json").touch()
+    done = validate(tmp_path, {"host": "gpu"}, export={"registry": "models"},
+                    worker={"program": "train.py", "folder": str(tmp_path), "inputs": [name]})
+    assert (done.returncode, "a registry" in done.stderr) == (code, bool(code)), done.stderr
+
+
 def test_a_link_does_not_carry_the_key_among_the_inputs(tmp_path):
     (tmp_path / "data").mkdir()
     for name in "key", "rows":
