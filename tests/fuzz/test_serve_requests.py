@@ -52,6 +52,20 @@ def test_arrays_give_the_values_and_the_refusals_of_lists(monkeypatch, data):
             each, lambda body, _: parse(body)), each
 
 
+@pytest.mark.parametrize(("name", "datatype", "data"), [
+    ("a", "FP64", [1, 2, 3, 1e300]), ("\\u005b", "FP32", [1, [2], 3, 4])])
+def test_an_overflow_and_a_list_among_numbers_are_refused(name, datatype, data):
+    def decoded(data):
+        text = json.dumps({"id": "?", "inputs": [
+            {"name": "x", "datatype": datatype, "shape": [2, 2], "data": data},
+            {"name": "n", "datatype": "INT64", "shape": [2], "data": [1, 2]}]})
+        return tensor_protocol.decode(text.replace("?", name).encode(), None, SIGNATURE)
+
+    assert decoded([1, 2, 3, 4]).inputs["x"].tolist() == [[1, 2], [3, 4]]
+    with pytest.raises(RequestError, match="must be numbers that fit FP32"):
+        decoded(data)
+
+
 @pytest.mark.parametrize("fields", [{"messages": MESSAGES}, {"prompt": "x", "logprobs": 0}])
 def test_texts(fields):
     def target(body):

@@ -39,6 +39,8 @@ def _array(data: simdjson.Array) -> tuple[numpy.ndarray, int]:
 
 
 def _with_arrays(body: bytes, size_bytes: int) -> dict[str, Any]:
+    if body.find(b"\\", 0, size_bytes) >= 0:      # an escaped bracket would spoil their count
+        raise ValueError
     fields, inputs = _members(simdjson.Parser().parse(memoryview(body)[:size_bytes]), "inputs")
     entries = [_members(each, "data") for each in inputs]
     fields["inputs"] = [entry for entry, _ in entries]

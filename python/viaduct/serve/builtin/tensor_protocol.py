@@ -137,7 +137,12 @@ def _input(entry: dict[str, Any], slot: Slot, signature: Signature,
     else:
         raw = numpy.frombuffer(rest[:size_bytes], "u1" if dtype.kind == "b" else dtype)
         values, rest = raw.astype(dtype, copy=False), rest[size_bytes:]
-    return values.astype(wanted).reshape(shape), rest       # the copy is aligned and writable
+    try:
+        with numpy.errstate(over="raise"):
+            return values.astype(wanted).reshape(shape), rest   # the copy is aligned and writable
+    except FloatingPointError:
+        raise RequestError(f"the data of input '{name}' must be numbers that fit "
+                           f"{slot.datatype}") from None
 
 
 def _named(fields: Mapping[str, Any], key: str) -> dict[str, dict[str, Any]]:
