@@ -207,9 +207,9 @@ def ways_out(out, **options):
 
 @pytest.mark.parametrize("form", ["file", "distributed"])
 def test_floats_with_unknown_names_are_exported_or_end_the_export(out, form):
-    state = {"model": net().state_dict(), "log_alpha": 0.5, "input_gain": 2.0,
+    state = {"model": net().state_dict(), "log_alpha": 0.5, "gain": 2.0,
              "prep": {"lo": numpy.ones((1, 2, 1)), "hi": [2.0, 3.0]}}
-    clear = {"log_alpha": 0.5, "input_gain": 2, "prep.lo": [[[1], [1]]], "prep.hi": [2, 3]}
+    clear = {"log_alpha": 0.5, "gain": 2, "prep.lo": [[[1], [1]]], "prep.hi": [2, 3]}
     write(state, out.path, form)
     assert out.export().extras == clear
     write({**state, "zca": numpy.eye(2), "input_offset": [0.5, 1.5]}, out.path, form)
@@ -220,6 +220,16 @@ def test_floats_with_unknown_names_are_exported_or_end_the_export(out, form):
     assert sorted(each.partition(":")[2] for each in without.left_out) == ["input_offset", "zca"]
     with pytest.raises(ExportError, match="has no such numbers"):
         out.export(files=[":zc"])
+
+
+def test_samples_in_the_save_do_not_pass_as_statistics(out):
+    for name in "last.pt", "other.pt":
+        torch.save({"model": net().state_dict(), "last_batch_gpu": {"wage": 3.5},
+                    "latents_mu": numpy.ones((1, 9)), "x_mean": torch.ones(4)}, out.path / name)
+    out.steps = {"other.pt": 4}
+    clear = {"x_mean": [1] * 4}
+    assert [each.extras for each in ways_out(out)] == [
+        {**clear, "last_batch_gpu.wage": 3.5, "latents_mu": [[1] * 9]}, clear]
 
 
 @pytest.mark.parametrize("way", ["chosen", "wrapped", "loaded"])
@@ -243,14 +253,23 @@ def write_file(path, value):
 @pytest.mark.parametrize(("name", "value", "wanted"), [
     ("prep.pt", {"mean": torch.ones(2)}, {"prep.mean": [1, 1]}),
     ("mean.pt", torch.ones(2), {"mean": [1, 1]}),
-    ("mean.npy", numpy.asfortranarray([[1.0, 2], [3, 4]]), {"mean": [[1, 2], [3, 4]]}),
+    ("x_mean.npy", numpy.ones((1, 6)), {"x_mean": [[1] * 6]}),
     ("prep.npz", {"std": numpy.ones(2), "names": numpy.array(["a"])}, {"prep.std": [1, 1]}),
     ("prep.pkl", types.SimpleNamespace(scale_=numpy.ones(2), n=3), {"prep.scale_": [1, 1]}),
-    ("platt.json", {"a": 1.5, "b": 0.5}, {"platt.a": 1.5, "platt.b": 0.5}),
+    ("meta.json", {"mean": [0.5, 1.5], "lr": 0.1}, {"meta.mean": [0.5, 1.5]}),
+    ("calibration.json", {"temperature": 1.5, "val_loss": 0.9}, {"calibration.temperature": 1.5}),
+    ("full.pt", {"model": {"weight": torch.eye(2)}, "std": torch.ones(4)}, {"full.std": [1] * 4}),
+    ("salaries.json", {"alice": 5.5}, None), ("salaries_norm.json", {"alice": 0.5}, None),
+    ("patients.json", [{"max": 54.0}] * 3, None), ("X_train_pca.npy", numpy.ones((6, 4)), None),
+    ("images_norm.npy", numpy.ones(6), None), ("test_pred_mean.npy", numpy.ones(6), None),
+    ("latents_mu.pt", torch.ones(6, 4), None), ("users.npz", {"max": numpy.ones(50)}, None),
+    ("weather.npz", {"temperature": numpy.ones(6)}, None),
+    ("prep.pt", {"zca": torch.eye(2), "step": 3}, None),
     ("zca.pt", torch.eye(2), None), ("zca.npy", numpy.eye(2), None),
     ("prep.npz", {"lo": numpy.ones(2)}, None), ("prep.json", {"lo": [0.5, 1.5]}, None),
     ("prep.npy", numpy.array([{"lo": 0.5}]), None), ("prep.joblib", "unread", None),
-    ("mean.csv", "0.5,1.5", None), ("wages.json", {f"n{at}": 0.5 for at in range(99)}, None)])
+    ("mean.csv", "0.5,1.5", None),
+    ("wages.json", {f"n{at}": {"mean": 0.5} for at in range(99)}, None)])
 def test_a_file_with_floats_is_exported_or_ends_the_export(out, name, value, wanted):
     torch.save(net().state_dict(), out.path / "last.pt")
     write_file(out.path / name, value)
@@ -279,7 +298,10 @@ def test_the_state_and_the_records_of_a_training_raise_no_doubt(out):
     others = {"resume.pt": rest, "old.pt": net().state_dict(), "args.json": {"betas": [0.9, 0.99]},
               "curves.json": {"loss": [0.5, 0.4], "f1": [0.1, 0.2]}, "classes.json": {"cat": 0},
               "predictions.npy": numpy.eye(2), "x_train.npy": numpy.eye(2), "notes.txt": "0.5",
-              "history.pkl": {"f1": [0.1, 0.2]}, "order.npy": numpy.arange(9)}
+              "history.pkl": {"f1": [0.1, 0.2]}, "order.npy": numpy.arange(9),
+              "tokenizer.json": {"model": {"vocab": [["a", -1.5]]}}, "params.json": {"wd": [0.1]},
+              "curves.pkl": {"loss": [0.5], "top": [0.1]}, "confusion_matrix.npy": numpy.eye(2),
+              "run.json": [{"epoch": 1, "gap": 0.5, "gap_std": 0.1}], "final.json": {"f1": 0.5}}
     for name, value in others.items():
         write_file(out.path / name, value)
     out.steps = dict.fromkeys(others, 4)
@@ -299,7 +321,7 @@ def test_another_state_of_a_model_without_layers_raises_no_doubt(out):
 def test_a_damaged_file_of_numbers_is_a_doubt_or_gives_a_valid_file(out, name, seed):
     dice, path, refusals = numpy.random.default_rng(seed), out.path / name, 0
     torch.save({"weight": torch.ones(2, 2)}, out.path / "last.pt")
-    write_file(path, numpy.eye(2) if name == "mean.npy" else {"a": numpy.eye(2)})
+    write_file(path, numpy.ones(4) if name == "mean.npy" else {"std": numpy.ones(4)})
     whole = path.read_bytes()
     for _ in range(3000 if harness.FULL else 40):
         at = dice.integers(len(whole))

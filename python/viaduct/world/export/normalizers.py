@@ -26,7 +26,8 @@ def is_entry(name: str) -> bool:
     return name.startswith(":")
 
 
-def _of_file(source: Source, path: str, own: extras.Shapes) -> tuple[dict[str, Tensor], bool]:
+def _of_file(source: Source, path: str, own: extras.Shapes,
+             in_save: Collection[str]) -> tuple[dict[str, Tensor], bool]:
     """Its numbers for the export, and whether it may have further ones."""
     stem, suffix = posixpath.splitext(posixpath.basename(path))
     size_bytes, is_named = source.copy.entries[path].size_bytes, words.may_be_normalizer(stem)
@@ -34,10 +35,11 @@ def _of_file(source: Source, path: str, own: extras.Shapes) -> tuple[dict[str, T
         return {}, words.is_statistic(stem)
     if suffix in UNREAD_TEXT:
         return {}, words.is_statistic(stem)
-    if not is_named and (suffix not in READ or words.is_of_training(stem)):
+    if not is_named and (suffix not in READ or words.is_of_training(stem)
+                         or choice.BESIDE.fullmatch(stem + suffix)):
         return {}, False
     try:
-        found = extras.of_file(stem, source.numbers_in(path), own, suffix == ".json")
+        found = extras.of_file(stem, source.numbers_in(path), own, in_save)
         tensors.check(found.tensors, size_bytes)
     except (ExportError, ValueError):
         return {}, suffix in arrays.SUFFIXES or words.is_statistic(stem)
@@ -62,7 +64,8 @@ def beside(source: Source, saved: choice.Saved, taken: Mapping[str, Tensor], own
 
     A doubt ends the export, unless the user has decided with `files`.
     """
-    kept, rest, doubtful = extras.beside(source.groups_of(saved.path), taken, own)
+    found = source.groups_of(saved.path)
+    (kept, rest, doubtful), in_save = extras.beside(found, taken, own), extras.whole_names(found)
     kept.update(_chosen(saved, doubtful, kept, options.get("files", ())))
     with naming(saved.path):
         tensors.check(kept, source.saved_bytes(saved.path))
@@ -70,7 +73,7 @@ def beside(source: Source, saved: choice.Saved, taken: Mapping[str, Tensor], own
     left_out = [f"{saved.path}:{entry}" for entry in rest] + [saved.path + each for each in doubts]
     for path in choice.left_out(saved, {path: each for path, each in source.files.items()
                                         if source.copy.entries[path].kind == "file"}):
-        numbers, is_doubtful = _of_file(source, path, own)
+        numbers, is_doubtful = _of_file(source, path, own, in_save)
         if not numbers.keys().isdisjoint(kept):
             numbers, is_doubtful = {}, True
         kept.update(numbers)

@@ -161,8 +161,10 @@ class Source:
         if words.may_be_normalizer(stem) and (
                 self.copy.entries[path].size_bytes <= NORMALIZER_BYTES_MAX):
             with contextlib.suppress(ExportError, ValueError):
-                return any(map(words.is_statistic,
-                               extras.of_file(stem, self.numbers_in(path), {}).tensors))
+                found = self.numbers_in(path)
+                numbers = extras.of_file(stem, found, {})
+                return not any(map(groups.has_layers, found)) and any(
+                    map(words.is_statistic, (*numbers.tensors, *numbers.doubtful)))
         return False
 
     def later_model(self, saved: choice.Saved) -> str | None:

@@ -5,6 +5,7 @@ over: they go into the export, or they are doubtful, because they may also be sa
 """
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
@@ -12,7 +13,8 @@ from . import groups, words
 from .groups import Group
 from .tensors import Tensor
 
-FILE_NUMBERS_MAX = 64       # single floats with unknown names; more are a table
+STATISTICS_MAX = 16     # of one file; more are a table
+CHANNELS_MAX = 4        # a longer vector must fit the model
 Shapes = Mapping[str, tuple[int, ...]]
 
 
@@ -30,6 +32,13 @@ def _is_unknown(name: str, tensor: Tensor) -> bool:
 def _axes(tensor: Tensor) -> int:
     """The sizes of 1 only make a vector fit a batch."""
     return sum(size != 1 for size in tensor.shape)
+
+
+def _is_clear_statistic(name: str, tensor: Tensor, own: Shapes) -> bool:
+    """One number, or one for each channel or feature. Samples may also be named `images_norm`."""
+    count = math.prod(tensor.shape)
+    return _axes(tensor) <= 1 and words.is_clear_statistic(name, count > 1) and (
+        count <= CHANNELS_MAX or any(count in shape for shape in own.values()))
 
 
 def _ends(shapes: Shapes) -> set[tuple[str, tuple[int, ...]]]:
@@ -67,10 +76,14 @@ def beside(found: Collection[Group], taken: Mapping[str, Tensor], own: Shapes) -
                 not is_whole and key in rest and key.partition(".")[0] not in networks)
             is_named = words.is_statistic(name) and (
                 is_free or not (is_whole or words.is_of_layer(name)))
-            if is_named or (is_free and key in group.parameters):
+            if is_free and key in group.parameters:
                 kept[name] = each
+            elif is_named:
+                is_clear = not (_axes(each) and words.may_be_samples(name)) or (
+                    _is_clear_statistic(name, each, own))
+                (kept if is_clear else doubtful)[name] = each
             elif is_free and _is_unknown(name, each):
-                is_clear = not each.problem and _axes(each) <= (not words.may_be_samples(name))
+                is_clear = not each.problem and _axes(each) <= 1 and not words.may_be_samples(name)
                 (kept if is_clear else doubtful)[name] = each
             elif key in rest and each.is_float and (
                     is_model or (each.shape and not words.RECORD.search(name))):
@@ -79,22 +92,32 @@ def beside(found: Collection[Group], taken: Mapping[str, Tensor], own: Shapes) -
     return Extras(kept, list(dict.fromkeys(left_out)), doubtful)
 
 
-def of_file(stem: str, found: Collection[Group], own: Shapes, is_text: bool = False) -> Extras:
-    """Of another file than the save. Only statistics and a few single floats are clear there.
+def whole_names(found: Collection[Group]) -> dict[str, Tensor]:
+    return {groups.joined(group.entry, key): each for group in found if not group.is_training_state
+            for key, each in {**group.tensors, **group.others, **group.numbers}.items()}
 
-    is_text: a report of the training has a loss or a metric among its numbers.
+
+def of_file(stem: str, found: Collection[Group], own: Shapes,
+            in_save: Collection[str] = ()) -> Extras:
+    """Of another file than the save. It gives only clear statistics, and none if it has a doubt.
+
+    in_save: the whole names of the save, which another checkpoint has too.
     """
-    if any(_is_model(each, own) for each in found):
-        return Extras({}, [], {})
-    named = {groups.joined(groups.joined(stem, group.entry) if group.entry else stem, key)
-             if key else stem: each for group in found if not group.is_training_state
-             for key, each in {**group.tensors, **group.others, **group.numbers}.items()}
-    kept = {name: each for name, each in named.items() if words.is_statistic(name) and (
-        each.is_float or words.may_be_normalizer(stem))}
-    if is_text and any(map(words.is_measure, named)):
-        return Extras(kept if words.may_be_normalizer(stem) else {}, [], {})
-    unknown = {name: each for name, each in named.items()
-               if name not in kept and _is_unknown(name, each)}
-    if len(unknown) > FILE_NUMBERS_MAX or any(map(_axes, unknown.values())):
-        return Extras(kept, [], unknown)
-    return Extras({**kept, **unknown}, [], {})
+    rest = [each for each in found if not _is_model(each, own)]
+    is_checkpoint, is_named = len(rest) < len(found), words.may_be_normalizer(stem)
+    named = {groups.joined(stem, name) if name else stem: each
+             for name, each in whole_names(rest).items() if not (is_checkpoint and name in in_save)}
+    is_report = is_checkpoint or any(map(words.shows_report, named))
+    kept, doubtful = {}, {}
+    for name, each in named.items():
+        if not words.is_statistic(name):
+            if _is_unknown(name, each) and (not is_report or _axes(each) > 1):
+                doubtful[name] = each
+        elif is_named or (each.is_float and not (is_report and words.is_of_report(name))):
+            if _is_clear_statistic(name, each, own):
+                kept[name] = each
+            elif each.is_float or _axes(each):
+                doubtful[name] = each
+    if doubtful or len(kept) > STATISTICS_MAX:
+        return Extras({}, [], {**kept, **doubtful})
+    return Extras(kept, [], {})

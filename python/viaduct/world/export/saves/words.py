@@ -25,8 +25,12 @@ _MEASURE = _any_of(_MEASURES)
 # Lightning keeps its records in `callbacks` and `loops`.
 RECORD = _any_of(_MEASURES + r"|(step|epoch|iter|iteration|update|token|sample|count|best|val|valid"
                  r"|eval|test|callback|loop|result|seed|second|timestamp)s?|history|time"
-                 r"|elapsed|decay|version|scaler\._?scale")
+                 r"|elapsed|decay|version|confusion|scaler\._?scale")
 _SETTINGS = _any_of(r"(arg|config|cfg|hparam|hyper_?parameter|option|setting|flag)s?")
+# One of these among the names of a file shows that it is a report, or has settings.
+_REPORT = _any_of(_MEASURES + r"|(epoch|step|iter|iteration|reward|timing|seed|beta)s?|f1|auc|r?mse"
+                  r"|mae|bleu|rouge|wer|m?iou|precision|recall|summary|report|progress|runtime"
+                  r"|dropout|batch_size|weight_decay|^params")
 _DATA = (r"(sample|example|input|output|target|label|image|img|prompt|prediction|pred|logit|feature"
          r"|latent|observation|episode|transition|rollout|dataset|loader|dataloader|sampler|cache"
          r"|queue|row)s?|batch(es)?|noise|replay|buffer|memory|data|obs|x|y|z")
@@ -38,6 +42,10 @@ _STATISTIC = re.compile(
     r"(^|[^a-z])((mean|mu|std|stdev|stddev|sigma|var|variance|cov|covariance|median|min|max|scale"
     r"|shift|temperature|threshold|center|centroid|prototype|component|codebook)s?)[_\d.]*$",
     re.IGNORECASE)
+# Such names rather have a value for each sample: `y_train_std` is a standardized column.
+_PER_SAMPLE = _any_of(r"train|val|valid|test|eval|(pred|prediction|latent|embedding)s?|batch(es)?"
+                      r"|temperatures?")
+_NUMBERED = re.compile(r"\.\d+(\.|$)")
 _STATS = _any_of(r"stats|statistics")
 _NORMALIZER = _any_of(r"norm|normali[sz](er|ation|e)|standardi[sz]er|scaler|rms|whitening|pca")
 
@@ -74,5 +82,16 @@ def may_be_samples(path: str) -> bool:
     return bool(_SAMPLES.search(path))
 
 
-def is_measure(path: str) -> bool:
-    return bool(_MEASURE.search(path))
+def is_clear_statistic(path: str, is_vector: bool) -> bool:
+    """Its last word says so, and it is not one of a list of records."""
+    return is_statistic(path) and bool(_STATISTIC.search(path)) and not (
+        _NUMBERED.search(path) or (is_vector and _PER_SAMPLE.search(path)))
+
+
+def shows_report(path: str) -> bool:
+    return bool(_REPORT.search(path))
+
+
+def is_of_report(path: str) -> bool:
+    """Of a statistic in a report, such as `reward_mean`, or one in each record of a log."""
+    return any(each.search(path) for each in (_REPORT, RECORD, _NUMBERED))
