@@ -188,6 +188,32 @@ def test_equal_or_refused(tmp_path, monkeypatch, model, name):
                                atol=bound * expected.abs().max().item())
 
 
+@pytest.mark.parametrize("change", ["settings", "values", "norm", "head"])
+def test_an_adapter_alone_is_compared_with_a_pickled_base(tmp_path, change):
+    kind = transformers.LlamaForCausalLM
+    stored = kind(kind.config_class(**SIZES, pretraining_tp=2))
+    stored.config.save_pretrained(tmp_path / "base")
+    torch.save(stored.state_dict(), tmp_path / "base/pytorch_model.bin")
+    base = kind.from_pretrained(tmp_path / "base", pretraining_tp=1, max_position_embeddings=64)
+    if change == "values":
+        base.lm_head.weight.data += 1
+    elif change == "norm":
+        base.model.norm = torch.nn.LayerNorm(32)
+    elif change == "head":
+        base.lm_head = torch.nn.Linear(32, TOKENS)
+    live, tokens = peft.get_peft_model(base, config_of(*lora(), "causal")), torch.arange(8)[None]
+    rank = Rank().train(live, lambda: live(input_ids=tokens, labels=tokens).loss).saves()
+    live.save_pretrained(tmp_path / "saved")
+    adapter, found = tmp_path / "saved/adapter_model.safetensors", comparison([rank], "adapter")
+    found.of_files(adapter)
+    if change == "settings":
+        bases.compare(adapter, found)
+        assert not found.uncompared
+    else:
+        with pytest.raises(ExportError, match="norm" if change == "norm" else "lm_head"):
+            bases.compare(adapter, found)
+
+
 def test_an_adapter_and_its_merged_model_of_one_step_both_pass(tmp_path):
     kind = transformers.LlamaForCausalLM
     kind(kind.config_class(**SIZES)).save_pretrained(tmp_path / "base")

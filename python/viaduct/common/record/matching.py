@@ -34,6 +34,10 @@ class OtherTensors(Mismatch):
     """Their names or shapes differ."""
 
 
+class Lacking(OtherTensors):
+    """The export lacks a tensor of that model."""
+
+
 class Unrelated(OtherTensors):
     """The two have no tensor in common."""
 
@@ -182,7 +186,7 @@ def _check(part: Part, shapes: Shapes, is_chosen: bool, needs_frozen: bool) -> N
             raise OtherTensors(f"{name} has the shape {list(shapes[name])} in the export, and had "
                                f"{list(part.model.tensors[name].shape)} in the training")
         if needs_frozen or part.model.tensors[name].role != FROZEN:
-            raise OtherTensors(f"the export lacks {name}")
+            raise Lacking(f"the export lacks {name}")
     others = shapes.keys() - part.model.tensors.keys()
     if others and part.outside and 2 * shared < numbers(shapes.values()):
         raise OtherTensors(f"that model has no tensor like {min(others)}")

@@ -17,7 +17,8 @@ _SWITCH = re.compile(r"kernel|pretrained")      # as a number, it is the size of
 _NAMES = "id2label", "label2id"
 # A program may set these for serving, and they change no weight's effect.
 _FOR_SERVING = re.compile(r"^(id2label|label2id|problem_type|task_specific_params)$|_token_id$")
-_WITHOUT_EFFECT = re.compile(r"drop|initializer|^init_|^tie_|loss_coef|^finetuning_task$")
+_WITHOUT_EFFECT = re.compile(
+    r"drop|initializer|^init_|^tie_|loss_coef|^finetuning_task$|^pretraining_tp$")
 _MISSING = object()
 
 

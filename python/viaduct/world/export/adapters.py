@@ -72,7 +72,8 @@ def _base(folder: Path, saved: Mapping[str, torch.Tensor],
         if transformers.PreTrainedModel not in getattr(kind, "__mro__", ())[1:]:
             kind = getattr(transformers, TASKS.get(task) or (config.architectures or [""])[0])
         config = _as_trained(config, trained) if trained else _as_saved(config, saved)
-        model, told = kind.from_pretrained(name, config=config, use_safetensors=True,
+        model, told = kind.from_pretrained(name, config=config, weights_only=True,
+                                           use_safetensors=None if stored else True,
                                            trust_remote_code=False, output_loading_info=True,
                                            ignore_mismatched_sizes=True)
     except (OSError, ValueError, AttributeError) as why:

@@ -6,12 +6,13 @@ import contextlib
 import importlib.util
 import json
 import os
+import pickle
 from pathlib import Path
 from typing import Any
 
 from ...common import room
 from ...common.record import settings
-from ...common.record.matching import OtherTensors
+from ...common.record.matching import Lacking, OtherTensors
 from ...compress.needs import ExportError
 from .files import EXTRAS
 from .trained import Comparison, NotTrained
@@ -61,7 +62,9 @@ def compare(weights: Path, comparison: Comparison, is_loaded: bool = False) -> N
     from . import adapters
     said, folder, config = stored
     own = settings.harmless(config.to_dict())
-    exempt = OF_ADAPTER, *OF_REPLICATION * bool(said.get("layer_replication"))
+    exempt = {OF_ADAPTER, *OF_REPLICATION * bool(said.get("layer_replication"))}
+    if (own.get("rope_parameters") or {}).get("rope_type") == "default":
+        exempt.add("max_position_embeddings")       # only a scaled RoPE computes with it
     for difference in sorted(settings.differences(trained.config, own, "config")):
         if difference.partition(" ")[0].rpartition(".")[2] not in exempt:
             raise ExportError(
@@ -72,10 +75,12 @@ def compare(weights: Path, comparison: Comparison, is_loaded: bool = False) -> N
         try:
             adapters.load(None, weights, comparison, folder)
         except NotTrained as why:
-            if not isinstance(why.cause, OtherTensors):
+            # A quantized layer has tensors of its own, which the base's files need not have.
+            if not isinstance(why.cause, OtherTensors) or (
+                    isinstance(why.cause, Lacking) and not comparison.is_quantized):
                 raise
-        except Exception:       # the program has built its model in a way that only it knows
-            return
+        except (ExportError, ImportError, ValueError, RuntimeError, pickle.UnpicklingError):
+            return      # the program has built its model in a way that only it knows
 
 
 def add_settings(weights: Path, comparison: Comparison, into: Path) -> None:

@@ -76,6 +76,11 @@ class Comparison:
         return sum(matching.numbers([each.shape]) * (1 + (each.role == record.PACKED))
                    for models in self._states[:1] for each in models[0].tensors.values())
 
+    @property
+    def is_quantized(self) -> bool:
+        return any(each.role == record.PACKED
+                   for models in self._states[:1] for each in models[0].tensors.values())
+
     def _take_adapter(self) -> None:
         """The program may have merged it before a later save of that step."""
         self._states = [found for models in self._states if (
