@@ -79,7 +79,7 @@ def is_of_training(path: str) -> bool:
 
 
 def may_be_samples(path: str) -> bool:
-    return bool(_SAMPLES.search(path))
+    return bool(_SAMPLES.search(re.sub(r"(?<=[a-z])(?=[A-Z])", "_", path)))     # ReplayBuffer
 
 
 def is_clear_statistic(path: str, is_vector: bool) -> bool:
