@@ -155,7 +155,7 @@ def test_own_packages_are_those_that_an_import_finds(tmp_path):
 def test_an_input_may_lie_in_the_folder_of_the_registry(program, tmp_path, name, code):
     (tmp_path / "models/base").mkdir(parents=True)
     (tmp_path / "models/base/config.json").touch()
-    done = validate(tmp_path, {"host": "gpu"}, export={"registry": "models"},
+    done = validate(tmp_path, {"host": "gpu"}, export={"registry": f"{tmp_path}/models"},
                     worker={"program": "train.py", "folder": str(tmp_path), "inputs": [name]})
     assert (done.returncode, "a registry" in done.stderr) == (code, bool(code)), done.stderr
 

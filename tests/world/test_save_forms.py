@@ -225,12 +225,13 @@ def test_floats_with_unknown_names_are_exported_or_end_the_export(out, form):
 def test_samples_in_the_save_do_not_pass_as_statistics(out):
     for name in "last.pt", "other.pt":
         torch.save({"model": net().state_dict(), "last_batch_gpu": {"wage": 3.5},
-                    "ReplayBuffer": [0.5],
+                    "ReplayBuffer": [0.5], "wages": numpy.full(99, 2.0),
                     "latents_mu": numpy.ones((1, 9)), "x_mean": torch.ones(4)}, out.path / name)
     out.steps = {"other.pt": 4}
     clear = {"x_mean": [1] * 4}
     assert [each.extras for each in ways_out(out)] == [
-        {**clear, "last_batch_gpu.wage": 3.5, "latents_mu": [[1] * 9], "ReplayBuffer": [0.5]},
+        {**clear, "last_batch_gpu.wage": 3.5, "latents_mu": [[1] * 9], "ReplayBuffer": [0.5],
+         "wages": [2] * 99},
         clear]
 
 

@@ -34,11 +34,16 @@ def _axes(tensor: Tensor) -> int:
     return sum(size != 1 for size in tensor.shape)
 
 
-def _is_clear_statistic(name: str, tensor: Tensor, own: Shapes) -> bool:
-    """One number, or one for each channel or feature. Samples may also be named `images_norm`."""
+def _fits(tensor: Tensor, own: Shapes) -> bool:
+    """One number, or one for each channel or feature."""
     count = math.prod(tensor.shape)
-    return _axes(tensor) <= 1 and words.is_clear_statistic(name, count > 1) and (
+    return _axes(tensor) <= 1 and (
         count <= CHANNELS_MAX or any(count in shape for shape in own.values()))
+
+
+def _is_clear_statistic(name: str, tensor: Tensor, own: Shapes) -> bool:
+    """Samples may also be named `images_norm`."""
+    return _fits(tensor, own) and words.is_clear_statistic(name, _axes(tensor) > 0)
 
 
 def _ends(shapes: Shapes) -> set[tuple[str, tuple[int, ...]]]:
@@ -83,7 +88,7 @@ def beside(found: Collection[Group], taken: Mapping[str, Tensor], own: Shapes) -
                     _is_clear_statistic(name, each, own))
                 (kept if is_clear else doubtful)[name] = each
             elif is_free and _is_unknown(name, each):
-                is_clear = not each.problem and _axes(each) <= 1 and not words.may_be_samples(name)
+                is_clear = not each.problem and _fits(each, own) and not words.may_be_samples(name)
                 (kept if is_clear else doubtful)[name] = each
             elif key in rest and each.is_float and (
                     is_model or (each.shape and not words.RECORD.search(name))):
