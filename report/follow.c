@@ -3,6 +3,7 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/stat.h>
+#include <unistd.h>
 
 #include "base/base.h"
 #include "report/report.h"
@@ -27,13 +28,25 @@ bool event_is_warning(const char *kind)
     return strncmp(kind, "store ", 6) == 0;
 }
 
+/* Before the first step, the relay tells how far a site with `via: ssh` has come. */
+static bool is_being_prepared(const char *run_dir, const char *who, json_int_t step)
+{
+    char site[64], path[PATH_MAX + 128];
+    if (step != 0 || sscanf(who, "agent %63[^/]", site) != 1)
+        return false;
+    snprintf(path, sizeof path, "%s/state/machines/%s.given", run_dir, site);
+    return access(path, F_OK) == 0;
+}
+
 /* False: the event is not for the terminal. */
-static bool event_line(json_t *event, char *out, size_t size)
+static bool event_line(const char *run_dir, json_t *event, char *out, size_t size)
 {
     const char *kind = "", *who = "", *text = "";
     json_int_t step = 0;
     if (json_unpack(event, "{s:s, s:s, s:I, s:s}", "event", &kind, "who", &who, "step", &step,
                     "text", &text) < 0)
+        return false;
+    if (strcmp(kind, "waiting") == 0 && is_being_prepared(run_dir, who, step))
         return false;
     bool names_site = strcmp(kind, "waiting") == 0 || strcmp(kind, "slow start") == 0;
     if (strcmp(kind, "notice") == 0)
@@ -62,7 +75,7 @@ void notices_follow(const char *run_dir, long *offset, void (*show)(void *arg, c
         *offset += n;
         json_t *event = json_loads(line, 0, NULL);
         /* another site may have written it, and a terminal obeys some characters */
-        if (event_line(event, text, sizeof text))
+        if (event_line(run_dir, event, text, sizeof text))
             show(arg, text_plain(text));
         json_decref(event);
     }

@@ -22,6 +22,17 @@ def test_setup_replaces_the_install_and_paths_stay_text(lab):
     assert not [*machine.home.rglob("uv")] and not [*machine.home.rglob("x")]
 
 
+def test_a_long_preparation_gets_no_warning(lab):
+    gate = lab.notes / "gate"
+    job = Training(lab, {"host": lab.cloud.machine().login,
+                         "setup": f"until [ -e {gate} ]; do sleep .1; done"}).start()
+    job.wait_for(lambda: any("is away" in path.read_text()
+                             for path in lab.run_dir.glob("events.jsonl")))
+    gate.touch()
+    job.ends_undisturbed()
+    assert "warning" not in job.output()
+
+
 def test_two_hosts_share_a_folder_behind_a_jump_host(lab):
     first = lab.cloud.machine("first")
     second, jump = lab.cloud.machine("second", home=first.home), lab.cloud.machine("jump")
