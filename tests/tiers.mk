@@ -20,7 +20,7 @@ LATER += $(patsubst %,tests/e2e/%.sh,bits codec elsewhere errors export faults f
     snapshots split steps traffic tuned unequal void wan)
 LATER += $(patsubst %,tests/e2e/test_%.py,copies from gpu_safety long_history losses merge pulse \
     screen_words trainer_ends) tests/fake/mutants.py tests/e2e/mpi_world.sh
-LATER += tests/oracle/pytorch_binding.sh tests/e2e/watch.sh tests/earlier/test_earlier_checks.py
+LATER += tests/oracle/pytorch_binding.sh tests/e2e/watch.sh
 # CI has Slurm, mpirun, `viaduct join` and the commands in their usual forms. These are rarer forms.
 LATER += $(patsubst %,tests/e2e/%.sh,cluster_and_cloud door nodes schema signals silence) \
     $(patsubst %,tests/e2e/test_%.py,copied_runs doctor early_join init_hub init_machines mpi_hosts \
@@ -41,6 +41,8 @@ LATER += $(patsubst %,tests/simgpu/test_%.py,adapter_% exchanges merge_runs own_
     tests/spare/test_spare_pytorch.py tests/spare/test_spare_guards.py
 # The test cluster's own tests, and `viaduct apply` on it. `make check-release` runs them too.
 LATER += tests/cluster/test_rig.py tests/cluster/test_apply.py
+# A folder on NFS, and the report's share of each site's time.
+LATER += tests/cluster/test_folder_on_nfs.py tests/world/test_site_time.py
 # CI has one run over SSH with most of its steps, and the rules.
 LATER += $(patsubst %,tests/machines/test_%.py,breaks joining renting slurm)
 # These start or install large programs: servers, compilers, linters and a browser.

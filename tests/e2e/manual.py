@@ -198,7 +198,7 @@ def specs_are_valid(work):
             text, own = as_spec(fragment, base)
             if page.name in ("language-models.md", "shrink.md", "residency.md", "late-sites.md", "faults.md"):       # no built-in model has these keys
                 text = of_script + "".join(own.values())
-            if page.name in ("program.md", "model.md", "contract.md") or "connections: " in fragment or "for_export.py" in fragment:
+            if page.name in ("program.md", "model.md", "contract.md") or "connections: " in fragment or "for_export.py" in fragment or "via: ssh" in fragment:
                 text = of_script.replace("parallel: script", "parallel: torchrun") + "".join({"checkpoint": "checkpoint: {folder: out}\n", **own}.values())
             if fragment.startswith("checkpoint: {folder:"):
                 text = of_script.replace("parallel: script", "parallel: torchrun") + fragment
