@@ -219,6 +219,52 @@ static bool has_one_value(const struct key *k)
     return k->type == KEY_ENUM && !k->words[1];
 }
 
+/* See struct job_ssh. */
+static bool stays_with_the_user(const struct key *k)
+{
+    static const char *const paths[] = {"sites[].host[]", "sites[].folder", "sites[].setup",
+                                        "sites[].leave_when", "sites[].rent."};
+    for (unsigned i = 0; i < ARRAY_LEN(paths); i++)
+        if (strncmp(k->path, paths[i], strlen(paths[i])) == 0)
+            return true;
+    return false;
+}
+
+static void describe_ssh(const struct job *job, char out[400])
+{
+    const struct job_ssh *s = &job->spec.sites[0].ssh;
+    snprintf(out, 400, "%s %s %s %s %s %s %u %u %u", s->host_count ? s->hosts[0] : "", s->folder,
+             s->setup ? s->setup : "", s->leave_when ? s->leave_when : "", s->start ? s->start : "",
+             s->release, s->idle_s, s->patience_s, s->replacements);
+}
+
+static void hosts_and_commands_reach_no_other_process(void **state)
+{
+    (void)state;
+    static struct job plain, set;
+    unsigned tried = 0;
+    for (const struct key *k = keys; k->path; k++) {
+        if (!stays_with_the_user(k))
+            continue;
+        char spec[400], override[400], before[400], after[400];
+        snprintf(spec, sizeof spec,
+                 "viaduct: v1\nname: job\nworker: {program: trl}\nparallel: torchrun\n"
+                 "sites: [{name: one, via: ssh, %s release: b}}, {name: two}]\n",
+                 strstr(k->path, "host") ? "host: a, rent: {" : "rent: {start: a,");
+        override_of(k, k->type == KEY_TEXT ? "other" : k->type == KEY_INT ? "7" : "7m", override);
+        assert_true(load(&plain, spec, NULL));
+        assert_true(load(&set, spec, override));
+        describe_ssh(&plain, before);
+        describe_ssh(&set, after);
+        assert_string_not_equal(before, after);
+        assert_string_equal(plain.resolved_yaml, set.resolved_yaml);
+        job_fini(&plain);
+        job_fini(&set);
+        tried++;
+    }
+    assert_int_equal(tried, 9);
+}
+
 static void every_key_reaches_every_process(void **state)
 {
     (void)state;
@@ -241,7 +287,8 @@ static void every_key_reaches_every_process(void **state)
     }
     for (unsigned k = 0; keys[k].path; k++) {
         values_of(&keys[k], &v);
-        bool expected = is_taken(&keys[k]) && v.count > 0 && !has_one_value(&keys[k]);
+        bool expected = is_taken(&keys[k]) && v.count > 0 && !has_one_value(&keys[k]) &&
+                        !stays_with_the_user(&keys[k]);
         if (expected && !changes[k])
             fail_msg("%s changes nothing in struct job_spec", keys[k].path);
         tried += expected;
@@ -265,6 +312,7 @@ static void long_texts_are_kept(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {cmocka_unit_test(every_key_reaches_every_process),
+                                       cmocka_unit_test(hosts_and_commands_reach_no_other_process),
                                        cmocka_unit_test(long_texts_are_kept)};
     prctl(PR_SET_THP_DISABLE, 1, 0, 0, 0); /* each load would clear a huge page */
     return cmocka_run_group_tests(tests, NULL, NULL);
