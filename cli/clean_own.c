@@ -69,10 +69,10 @@ static const struct {
     {"slurm/@(state|value-*)", OWN_TREE},
     {"state/@(tls|earlier-tls|tokens|kept-tokens|folder|versions|version-scratch|visits|kernels|"
      "set-aside|kubernetes|teacher|program-*.errors|before-resume|next|next-leader|stored|"
-     "machines|node-" NUMBER ")",
+     "machines|site-time|node-" NUMBER ")",
      OWN_TREE},
     {"state/@(agent|gang|node|trained|written)-*", OWN_FILE},
-    {"state/@(home|modules|original)" DRAFT, OWN_FILE},
+    {"state/@(home|modules|original|needs|own-spec|warned." NUMBER ")" DRAFT, OWN_FILE},
     {"state/@(" STATE_NAMES ")?(-+([!.]))?(.@(addr|age|json|lock|sha256|token))" DRAFT, OWN_FILE},
     {"?(script/).viaduct-@(code|received)", OWN_FILE},
     {"script", OWN_FOLDER},

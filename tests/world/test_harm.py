@@ -47,7 +47,8 @@ def test_a_restart_that_ignores_its_save_stops_before_it_saves(workspace, forked
     world = world_of(workspace, SAVES, "out/last.pt", 14, ranks=(1,), saves="out",
                      resume_args=resume_args, export={})
     said = world.failed()
-    assert "add `accept: [not_resumed]` to the spec" in said and "your own spec" in said
+    assert "add `accept: [not_resumed]` to the spec" in said
+    assert f" run {world.spec} --resume " in said.partition("resume with:")[2]
     assert world.output("a").count("STEP 9\n") == 1 and not (world.dir / "export/float").exists()
     assert torch.load(world.site("a") / "out/last.pt")["step"] == 10
     assert world.completed("--resume", "worker.resume_args=[--resume]")["steps"] == 20
