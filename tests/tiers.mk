@@ -41,8 +41,8 @@ LATER += $(patsubst %,tests/simgpu/test_%.py,adapter_% exchanges merge_runs own_
     tests/spare/test_spare_pytorch.py tests/spare/test_spare_guards.py
 # The test cluster's own tests, and `viaduct apply` on it. `make check-release` runs them too.
 LATER += tests/cluster/test_rig.py tests/cluster/test_apply.py
-# A folder on NFS, and the report's share of each site's time.
-LATER += tests/cluster/test_folder_on_nfs.py tests/world/test_site_time.py
+# A folder on NFS, and the number of a joined node's connections.
+LATER += tests/cluster/test_folder_on_nfs.py tests/cloud/test_connections.py
 # CI has one run over SSH with most of its steps, and the rules.
 LATER += $(patsubst %,tests/machines/test_%.py,breaks joining renting slurm)
 # These start or install large programs: servers, compilers, linters and a browser.
