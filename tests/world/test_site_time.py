@@ -39,6 +39,7 @@ def test_repeated_steps_do_not_count_and_a_held_machine_counts_from_its_start(wo
 
     began_s = int(time.time()) - 1000
     (machines := world.dir / "state/machines").mkdir()
+    (machines / "id").write_text(f"0a1b2c3d {world.dir.resolve()}")     # or it counts as a copy
     (machines / "b.held").write_text("100 400\n500 700\n")
     (machines / "b.since").write_text(f"{began_s}\n")
     world.release(13)
