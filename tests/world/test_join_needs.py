@@ -168,10 +168,10 @@ def test_a_disk_that_cannot_hold_the_saves_is_listed(workspace):
     world.copied(5)
     world.lose("b", site)
     assert harness.viaduct("token", world.dir, "--site", "b").returncode == 0
-    (workspace / "work/out").mkdir(exist_ok=True)
+    (saves := workspace / "work" / "out").mkdir(exist_ok=True)
     small = ["unshare", "-rm", "sh", "-c", 'mount -t tmpfs -o size=1m none out && exec "$@"', "sh"]
     assert world.join("b", before=small).wait(60) == 4
-    assert (f"saves need at least 4.0 MB more, and the disk of {workspace}/work/out has 1.0 MB free"
+    assert (f"saves need at least 4.0 MB more, and the disk of {saves} has 1.0 MB free"
             in world.terminal())
     world.release(7)
     site = world.join("b")
