@@ -161,12 +161,12 @@ def test_the_numbers_of_the_model_are_exported_and_samples_are_not(out, form):
     model = net()
     write({"model": model.state_dict(), "step": 3, "best_loss": 0.5, "threshold": 0.25,
            "norm": {"mean": numpy.arange(2.0), "std": [1.0, 2.0]}, "seen": 99,
-           "pca": {"components": torch.eye(2)}, "last_batch": torch.ones(2, 4),
+           "pca": {"gains": torch.ones(6)}, "last_batch": torch.ones(2, 4),
            "ids": torch.arange(3), "args": {"lr": 0.1, "dropout": 0.1}}, out.path, form)
     found = out.export()
     assert_equal(found.weights, model.state_dict())
     assert found.extras == {"threshold": 0.25, "norm.mean": [0, 1], "norm.std": [1, 2],
-                            "pca.components": [[1, 0], [0, 1]]}
+                            "pca.gains": [1] * 6}
     assert [each.partition(":")[2] for each in found.left_out] == ["last_batch"]
 
 
@@ -233,6 +233,16 @@ def test_samples_in_the_save_do_not_pass_as_statistics(out):
         {**clear, "last_batch_gpu.wage": 3.5, "latents_mu": [[1] * 9], "ReplayBuffer": [0.5],
          "wages": [2] * 99},
         clear]
+
+
+@pytest.mark.parametrize(("name", "shape"), [
+    ("mu", (6, 4)), ("mu", (99,)), ("pca", (99, 2)), ("components", (2, 2)), ("norm.max", (50,))])
+def test_the_name_of_a_statistic_lets_no_table_pass(out, name, shape):
+    torch.save({"model": net().state_dict(), "std": torch.ones(6), name: torch.ones(shape)},
+               out.path / "last.pt")
+    clear = {"std": [1] * 6}
+    assert [each.extras for each in ways_out(out)] == [
+        {**clear, name: torch.ones(shape).tolist()}, clear]
 
 
 @pytest.mark.parametrize("way", ["chosen", "wrapped", "loaded"])

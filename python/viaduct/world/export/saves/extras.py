@@ -35,7 +35,7 @@ def _axes(tensor: Tensor) -> int:
 
 
 def _fits(tensor: Tensor, own: Shapes) -> bool:
-    """One number, or one for each channel or feature."""
+    """One number, or one for each channel or feature. A matrix may have a row for each sample."""
     count = math.prod(tensor.shape)
     return _axes(tensor) <= 1 and (
         count <= CHANNELS_MAX or any(count in shape for shape in own.values()))
@@ -84,8 +84,8 @@ def beside(found: Collection[Group], taken: Mapping[str, Tensor], own: Shapes) -
             if is_free and key in group.parameters:
                 kept[name] = each
             elif is_named:
-                is_clear = not (_axes(each) and words.may_be_samples(name)) or (
-                    _is_clear_statistic(name, each, own))
+                is_clear = _is_clear_statistic(name, each, own) or (
+                    _fits(each, own) and not (_axes(each) and words.may_be_samples(name)))
                 (kept if is_clear else doubtful)[name] = each
             elif is_free and _is_unknown(name, each):
                 is_clear = not each.problem and _fits(each, own) and not words.may_be_samples(name)
