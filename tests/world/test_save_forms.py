@@ -245,6 +245,17 @@ def test_the_name_of_a_statistic_lets_no_table_pass(out, name, shape):
         {**clear, name: torch.ones(shape).tolist()}, clear]
 
 
+@pytest.mark.parametrize(("table", "count"), [
+    ([{"age": 54.5, "vec": torch.ones(4)} for _ in range(5)], 10),
+    ({f"n{at}": 0.5 for at in range(99)}, 99),
+    ({f"n{at}": torch.ones(4) for at in range(99)}, 99)])
+def test_a_table_with_an_entry_for_each_row_ends_the_export(out, table, count):
+    torch.save({"model": net().state_dict(), "people": table}, out.path / "last.pt")
+    with_it, without = ways_out(out)
+    assert (len(with_it.extras), without.extras) == (count, {})
+    assert without.left_out == ["last.pt:people"]
+
+
 @pytest.mark.parametrize("way", ["chosen", "wrapped", "loaded"])
 def test_a_matrix_beside_the_model_is_no_other_model(out, way):
     model, numbers = net(), {"zca": torch.eye(2), "gain": torch.ones(2)}
@@ -272,6 +283,13 @@ def write_file(path, value):
     ("meta.json", {"mean": [0.5, 1.5], "lr": 0.1}, {"meta.mean": [0.5, 1.5]}),
     ("calibration.json", {"temperature": 1.5, "val_loss": 0.9}, {"calibration.temperature": 1.5}),
     ("full.pt", {"model": {"weight": torch.eye(2)}, "std": torch.ones(4)}, {"full.std": [1] * 4}),
+    ("params.npz", {"mean": numpy.ones(2)}, {"params.mean": [1, 1]}),
+    ("summary.json", {"std": [0.5, 1.5]}, {"summary.std": [0.5, 1.5]}),
+    ("meta.json", {"best_threshold": 0.25, "f1": 0.5}, {"meta.best_threshold": 0.25}),
+    ("prep.json", {"time_mean": 0.5, "x_mean": 1.5, "reward_mean": 0.5, "seed": 1},
+     {"prep.time_mean": 0.5, "prep.x_mean": 1.5}),
+    ("platt.json", {"alpha": 0.5, "beta": 0.5}, None),
+    ("prep.json", {"lo": [0.5, 1.5], "seed": 1}, None),
     ("salaries.json", {"alice": 5.5}, None), ("salaries_norm.json", {"alice": 0.5}, None),
     ("patients.json", [{"max": 54.0}] * 3, None), ("X_train_pca.npy", numpy.ones((6, 4)), None),
     ("images_norm.npy", numpy.ones(6), None), ("test_pred_mean.npy", numpy.ones(6), None),

@@ -70,6 +70,8 @@ def beside(source: Source, saved: choice.Saved, taken: Mapping[str, Tensor], own
     with naming(saved.path):
         tensors.check(kept, source.saved_bytes(saved.path))
     doubts = [f":{name}" for name in doubtful if name not in kept]
+    if len(doubts) > DOUBTS_MAX:    # the keys of a table may be people's names
+        doubts = list(dict.fromkeys(each.partition(".")[0] for each in doubts))
     left_out = [f"{saved.path}:{entry}" for entry in rest] + [saved.path + each for each in doubts]
     for path in choice.left_out(saved, {path: each for path, each in source.files.items()
                                         if source.copy.entries[path].kind == "file"}):

@@ -61,7 +61,7 @@ def _is_model(group: Group, own: Shapes) -> bool:
 def beside(found: Collection[Group], taken: Mapping[str, Tensor], own: Shapes) -> Extras:
     """own: of the exported model."""
     used, models = set(map(id, taken.values())), set(map(id, groups.candidates(found)))
-    kept, left_out = {}, []
+    kept, left_out, learned = {}, [], set()
     doubtful: dict[str, Tensor] = {}
     for group in (each for each in found if not each.is_training_state):
         rest = {key: each for key, each in {**group.tensors, **group.others}.items()
@@ -83,6 +83,7 @@ def beside(found: Collection[Group], taken: Mapping[str, Tensor], own: Shapes) -
                 is_free or not (is_whole or words.is_of_layer(name)))
             if is_free and key in group.parameters:
                 kept[name] = each
+                learned.add(name)
             elif is_named:
                 is_clear = _is_clear_statistic(name, each, own) or (
                     _fits(each, own) and not (_axes(each) and words.may_be_samples(name)))
@@ -94,6 +95,10 @@ def beside(found: Collection[Group], taken: Mapping[str, Tensor], own: Shapes) -
                     is_model or (each.shape and not words.RECORD.search(name))):
                 left_out.append(group.entry if is_whole and group.entry
                                 else groups.joined(group.entry, key.partition(".")[0]))
+    # A table may also have an entry for each of its rows.
+    rows = [name for name in kept if name not in learned]
+    for name in rows if len(rows) > STATISTICS_MAX else filter(words.is_numbered, rows):
+        doubtful[name] = kept.pop(name)
     return Extras(kept, list(dict.fromkeys(left_out)), doubtful)
 
 
@@ -113,12 +118,18 @@ def of_file(stem: str, found: Collection[Group], own: Shapes,
     named = {groups.joined(stem, name) if name else stem: each
              for name, each in whole_names(rest).items() if not (is_checkpoint and name in in_save)}
     is_report = is_checkpoint or any(map(words.shows_report, named))
+    measures = {name for name in named if words.shows_report(key := name[len(stem):])
+                or (is_report and words.is_numbered(key))}
+    curves = {named[name].shape for name in measures}
     kept, doubtful = {}, {}
     for name, each in named.items():
         if not words.is_statistic(name):
-            if _is_unknown(name, each) and (not is_report or _axes(each) > 1):
+            # A report excuses its numbers and curves, but nothing that a normalizer might have.
+            is_excused = is_report and _axes(each) <= 1 and (
+                not _axes(each) or each.shape in curves or not _fits(each, own))
+            if _is_unknown(name, each) and not is_excused:
                 doubtful[name] = each
-        elif is_named or (each.is_float and not (is_report and words.is_of_report(name))):
+        elif is_named or (each.is_float and name not in measures):
             if _is_clear_statistic(name, each, own):
                 kept[name] = each
             elif each.is_float or _axes(each):

@@ -28,7 +28,7 @@ RECORD = _any_of(_MEASURES + r"|(step|epoch|iter|iteration|update|token|sample|c
                  r"|elapsed|decay|version|confusion|scaler\._?scale")
 _SETTINGS = _any_of(r"(arg|config|cfg|hparam|hyper_?parameter|option|setting|flag)s?")
 # One of these among the names of a file shows that it is a report, or has settings.
-_REPORT = _any_of(_MEASURES + r"|(epoch|step|iter|iteration|reward|timing|seed|beta)s?|f1|auc|r?mse"
+_REPORT = _any_of(_MEASURES + r"|(epoch|step|iter|iteration|reward|timing|seed)s?|betas|f1|auc|r?mse"
                   r"|mae|bleu|rouge|wer|m?iou|precision|recall|summary|report|progress|runtime"
                   r"|dropout|batch_size|weight_decay|^params")
 _DATA = (r"(sample|example|input|output|target|label|image|img|prompt|prediction|pred|logit|feature"
@@ -92,6 +92,6 @@ def shows_report(path: str) -> bool:
     return bool(_REPORT.search(path))
 
 
-def is_of_report(path: str) -> bool:
-    """Of a statistic in a report, such as `reward_mean`, or one in each record of a log."""
-    return any(each.search(path) for each in (_REPORT, RECORD, _NUMBERED))
+def is_numbered(path: str) -> bool:
+    """It belongs to one of a list of records."""
+    return bool(_NUMBERED.search(path))
