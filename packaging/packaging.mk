@@ -48,7 +48,7 @@ gpu-programs: all $(GPU_PROGRAMS)
 bundle: gpu-programs $(MOVABLE)
 	@$(INSTALL_ENV) BUNDLE=$(BUNDLE) GPU_PROGRAMS='$(GPU_PROGRAMS)' packaging/bundle.sh
 
-# What hatch_hooks.py puts into the package as viaduct/bundle. The second copy of the package is for a worker.python that lacks it.
+# What hatch_hooks.py puts into the package as viaduct/bundle. The second copy of the package is for a Python of the ranks that lacks it.
 wheel-files: $(MOVABLE)
 	@rm -rf build/$@
 	@install -D -m 755 $(BUNDLE)/made/viaduct build/$@/bin/viaduct

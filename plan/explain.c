@@ -145,7 +145,7 @@ static void explain_joins(struct run_plan *p)
                p->site[0].name);
     for (uint32_t i = 0; i < p->site_count; i++)
         if (p->site[i].later && p->own.torchrun)
-            reason(p, "%s joins later, with %u rank%s", p->site[i].name, p->site[i].ranks,
+            reason(p, "%s joins with %u rank%s", p->site[i].name, p->site[i].ranks,
                    S(p->site[i].ranks));
         else if (p->site[i].later)
             reason(p,

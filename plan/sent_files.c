@@ -12,7 +12,7 @@
 enum { CODE, OTHERS, STAYING, LARGE };
 static const char *const kinds[PLAN_SENT_KINDS] = {"code", "configuration", "staying", "large"};
 static const char *const headings[PLAN_SENT_KINDS] = {
-    "  code: ", "  configuration: ", "these stay here, unless worker.inputs names them: ",
+    "  code: ", "  other files: ", "these stay here, unless worker.inputs names them: ",
     "large inputs, which a site with `via: join` must have: "};
 
 static const char *next_name(const char *name)
