@@ -81,6 +81,8 @@ struct choice *choice_open(const struct job_spec *spec);
 void choice_close(struct choice *c);
 /* Whether the folder lies in none of Viaduct's and of installed packages. */
 bool choice_may_enter(const struct choice *c, enum base base, const char *folder);
+/* Whether worker.local has that real path, or it is a key of `encryption`. */
+bool choice_is_private(const struct choice *c, enum base base, const char *real);
 void choice_add_project(struct choice *c, enum base base, const char *folder);
 /* Returns whether the file exists. */
 bool choice_add(struct choice *c, enum base base, const char *name, bool is_imported);

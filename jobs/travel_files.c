@@ -7,7 +7,7 @@
 #include <unistd.h>
 
 #include "jobs/git.h"
-#include "jobs/secrets.h"
+#include "base/security/credentials.h"
 #include "jobs/travel.h"
 
 enum { ENTRIES_MAX = 200000 };
@@ -262,9 +262,21 @@ static bool may_send_settings(const struct job_spec *spec)
     return spec->own_loop;
 }
 
-static bool is_local(const struct choice *c, enum base base, const char *real)
+static bool is_path(const struct choice *c, const char *given, const char *real)
+{
+    char path[PATH_MAX];
+    resolve(path, c->base[BASE_WORK], given);
+    return strcmp(path, real) == 0;
+}
+
+bool choice_is_private(const struct choice *c, enum base base, const char *real)
 {
     char local[PATH_MAX];
+    if (is_path(c, c->spec->encryption.key, real))
+        return true;
+    for (uint32_t i = 0; i < c->spec->encryption.old_count; i++)
+        if (is_path(c, c->spec->encryption.old[i], real))
+            return true;
     for (uint32_t i = 0; i < c->spec->worker.local_count; i++) {
         const char *given = c->spec->worker.local[i], *home = getenv("HOME");
         if (home && strncmp(given, "~/", 2) == 0) /* as the comparison of the sites reads it */
@@ -285,7 +297,7 @@ static bool is_eligible(const struct choice *c, enum base base, const char *name
         return false;
     folder_of(name, folder);
     const bool is_output = travel_below(real, c->saves) || travel_below(real, c->registry);
-    return choice_may_enter(c, base, folder) && !is_local(c, base, real) &&
+    return choice_may_enter(c, base, folder) && !choice_is_private(c, base, real) &&
            (travel_is_code(name) || (!is_output && may_send_settings(c->spec)));
 }
 

@@ -4,7 +4,7 @@
 #include <string.h>
 
 #include "jobs/names.h"
-#include "jobs/secrets.h"
+#include "base/security/credentials.h"
 #include "jobs/travel.h"
 
 static void check_name(void *arg, enum name_kind kind, const char *name)

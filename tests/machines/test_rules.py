@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import harness
 import pytest
 
-from viaduct.machines import cargo, decisions, fitness, packages, provider, records, ssh
+from viaduct.machines import cargo, decisions, fitness, packages, provider, records, selection, ssh
 from viaduct.machines.decisions import Action, Facts
 from viaduct.machines.errors import Failed
 from viaduct.machines.remote import prepare
@@ -167,7 +167,55 @@ def test_a_link_does_not_carry_the_key_among_the_inputs(tmp_path):
         (tmp_path / "data" / name).symlink_to(f"../{name}")
     start = SimpleNamespace(folder=str(tmp_path), local=[], saves="", key="key", old_keys=[],
                             inputs=["data"])
-    assert list(cargo.input_names(start)) == ["data/rows"]
+    assert list(selection.input_names(start)) == ["data/rows"]
+
+
+@pytest.mark.parametrize("is_large", [False, True])
+def test_keys_and_local_paths_stay_whichever_way_leads_there(program, tmp_path, monkeypatch,
+                                                             is_large):
+    data, work = tmp_path / ("corpus" if is_large else "work/data"), tmp_path / "work"
+    for name in "rows.csv", "privately.csv", "private/a.csv", "by-path.csv", "in-home/b.csv":
+        (data / name).parent.mkdir(parents=True, exist_ok=True)
+        (data / name).touch()
+    subprocess.run(["age-keygen", "-o", data / "run.txt"], check=True, capture_output=True)
+    if is_large:
+        work.mkdir()
+        (work / "data").symlink_to(data)
+    monkeypatch.setenv("HOME", str(data))
+    local, key = ["data/private", f"{data}/by-path.csv", "~/in-home"], f"{data}/run.txt"
+    start = SimpleNamespace(folder=str(work), local=local, saves="", key=key, old_keys=[],
+                            inputs=["data"])
+    assert list(selection.input_names(start)) == ["data/privately.csv", "data/rows.csv"]
+
+    (work / "train.py").touch()
+    spec = {"viaduct": "v1", "name": "t", "parallel": "torchrun", "encryption": {"key": key},
+            "coordinator": {"address": "127.0.0.1:7443", "listen": "127.0.0.1:7443"},
+            "sites": [LAB, {"name": "edge", "via": "join", "ranks": 1}]}
+
+    def plan(*inputs):
+        worker = {"program": "train.py", "folder": str(work), "inputs": inputs, "local": local}
+        (work / "job.yaml").write_text(json.dumps({**spec, "worker": worker}))
+        return harness.viaduct("plan", work / "job.yaml", "--json")
+
+    sent = json.loads(plan("data").stdout)["sent_files"]
+    assert (sent["large"], sent["configuration"]) == (
+        (["data"], []) if is_large else ([], ["data/privately.csv", "data/rows.csv"]))
+    for name in "data/private/a.csv", "data/run.txt":
+        assert f"{name} stays at home" in plan(name).stderr
+
+
+def test_secrets_in_own_packages_stay(program, tmp_path):
+    texts = {"hf_token.txt": "", "config.yaml": "api_key: abc", "cache/rows.csv": "",
+             "id.pem": "-----BEGIN PRIVATE KEY-----", "model.yaml": "pad_token: x\napi_key: null",
+             "secrets.py": ""}
+    for name, text in texts.items():
+        (tmp_path / "pkg" / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / "pkg" / name).write_text(text)
+    start = SimpleNamespace(folder=str(tmp_path), local=["pkg/cache"], saves="", key="",
+                            old_keys=[])
+    found = {f"pkg/{name}": tmp_path for name in texts}
+    assert list(selection.own_files(start, found, harness.ROOT / "libviaduct.so")) == [
+        "pkg/model.yaml", "pkg/secrets.py"]
 
 
 def test_each_start_sends_own_packages_as_its_ranks_import_them(tmp_path, monkeypatch):
@@ -207,7 +255,8 @@ def test_a_new_start_keeps_what_the_program_wrote_among_its_inputs(tmp_path):
     os.utime(run / "inputs.json", (2, 2))
     for name in "written", "dropped", "made":
         (run / "work" / name).write_text("mine")
-    start("read", "written", "made")
+    (run / "work/cache").write_text("sent")     # the user's side has made the same file
+    start("read", "written", "made", "cache")
     kept = [run / "work" / name for name in sorted(prepare.own_files(print, str(run), []))]
     assert [(path.name, path.read_text()) for path in kept] == [
         ("dropped", "mine"), ("made", "mine"), ("written", "mine")]

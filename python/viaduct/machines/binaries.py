@@ -82,19 +82,25 @@ class Kit:
             raise Failed(f"patchelf cannot change a copy of {path.name}: {done.stderr.strip()}")
 
 
+def _beside(program: Path, *patterns: str) -> Path | None:
+    """The callers name the places of launch/script.c."""
+    return next((path.resolve() for pattern in patterns
+                 for path in sorted(program.parent.glob(pattern))), None)
+
+
+def library_of(program: Path) -> Path:
+    if library := _beside(program, "libviaduct.so.1", "../lib*/libviaduct.so.1",
+                          "../lib/*-gnu/libviaduct.so.1"):
+        return library
+    raise Failed(f"there is no libviaduct.so.1 beside {program}; build or install it")
+
+
 def viaduct_kit(program: Path, tools: Mapping[str, Path]) -> Kit:
     """This build of Viaduct, from a clone, an installation, a bundle or a wheel."""
-    def beside(*patterns: str) -> Path | None:      # the places of launch/script.c
-        return next((path.resolve() for pattern in patterns
-                     for path in sorted(program.parent.glob(pattern))), None)
-
-    library = beside("libviaduct.so.1", "../lib*/libviaduct.so.1", "../lib/*-gnu/libviaduct.so.1")
-    if not library:
-        raise Failed(f"there is no libviaduct.so.1 beside {program}; build or install it")
-    binaries = {"bin/viaduct": program, "lib/libviaduct.so.1": library,
+    binaries = {"bin/viaduct": program, "lib/libviaduct.so.1": library_of(program),
                 **{f"bin/{name}": path for name, path in tools.items()}}
     for name in "viaduct-preload.so", "viaduct-cuda.so":
-        if plugin := beside(f"build/release/plugins/{name}", f"../lib/viaduct/{name}"):
+        if plugin := _beside(program, f"build/release/plugins/{name}", f"../lib/viaduct/{name}"):
             binaries[f"lib/viaduct/{name}"] = plugin
     sources = {path.relative_to(PACKAGE): path for path in PACKAGE.rglob("*")
                if path.suffix in (".py", ".env")}

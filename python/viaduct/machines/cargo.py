@@ -5,13 +5,12 @@ import hashlib
 import os
 import shutil
 import socket
-from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
 from ..world.version import pinned
-from . import packages
-from .binaries import Kit, find_tool, viaduct_kit
+from . import packages, selection
+from .binaries import Kit, find_tool, library_of, viaduct_kit
 from .errors import Failed
 from .records import Given, Start
 
@@ -34,37 +33,6 @@ class File:
         except OSError as why:
             raise Failed(f"cannot read {folder / name}: {why.strerror}") from None
         return File(folder, name, found.st_size, int(found.st_mtime))
-
-
-def _is_foreign(folder: str) -> bool:
-    """Installed packages, a run directory or a registry, as in jobs/travel_inputs.c."""
-    signs = "pyvenv.cfg", "state/job", "state/machines", "registry.db"
-    return os.path.basename(folder) in ("__pycache__", "site-packages", "node_modules") or \
-        any(os.path.exists(os.path.join(folder, name)) for name in signs)
-
-
-def input_names(start: Start) -> Iterator[str]:
-    """The files of the large inputs. It follows links, as the program does."""
-    left_out = {form(os.path.join(start.folder, name))
-                for name in (*start.local, *filter(None, [start.saves, start.key]), *start.old_keys)
-                for form in (os.path.normpath, os.path.realpath)}
-
-    def walk(name: str, above: frozenset[str]) -> Iterator[str]:
-        path = os.path.normpath(os.path.join(start.folder, name))
-        if path in left_out or (os.path.islink(path) and os.path.realpath(path) in left_out):
-            return
-        if os.path.isfile(path):
-            yield os.path.normpath(name)
-        elif os.path.isdir(path) and (real := os.path.realpath(path)) not in above and \
-                real not in left_out and not (above and _is_foreign(path)):
-            for entry in sorted(os.listdir(path)):
-                if not entry.startswith("."):
-                    yield from walk(os.path.join(name, entry), above | {real})
-
-    for name in start.inputs:
-        if not os.path.exists(os.path.join(start.folder, name)):
-            raise Failed(f"{os.path.join(start.folder, name)} of worker.inputs does not exist")
-        yield from walk(name, frozenset())
 
 
 def _digest(text: str) -> str:
@@ -120,8 +88,9 @@ class Cargo:
         # Each run gets hard links to these, so the next run of a project finds them there.
         self.cache = f"projects/{_digest(f'{socket.gethostname()} {working_folder}')}"
         self.inputs = [File.at(Path(start.folder), name)
-                       for name in dict.fromkeys(input_names(start))]
-        own = [File.at(folder, name) for name, folder in found.own.items()]
+                       for name in dict.fromkeys(selection.input_names(start))]
+        own = [File.at(folder, name) for name, folder in
+               selection.own_files(start, found.own, library_of(program)).items()]
         self.own = _frozen(own, snapshot) if snapshot else own
 
     @property

@@ -26,7 +26,6 @@ from .remote.prepare import canonical, code_digest, recorded_files
 
 STAYING = {"viaduct", "viaduct-train", "uv", "patchelf"}        # they travel in other ways
 INSTALLED = ("site-packages", "dist-packages")
-CREDENTIAL = re.compile(r"secret|credential|password|api_key|service_account|(kaggle|token)\.json")
 BUILT = re.compile(r".*\.so|(.*/)?_?version\.py")       # git ignores them, and the code needs them
 
 
@@ -170,15 +169,14 @@ def _ignored(paths: list[Path]) -> set[Path]:
 
 
 def own_files(working_folder: Path) -> dict[str, Path]:
-    """By name, the folder of each file of the user's own packages. As with the script's files,
-    hidden ones, those that git ignores, and those with the name of a credential stay."""
+    """By name, the folder of each file of the user's own packages, unless it is hidden or git
+    ignores it."""
     found: dict[str, Path] = {}
     for place in _own_places(working_folder):
         paths = {str(path.relative_to(place.parent)): path for path in _files_of(place)}
         ignored = _ignored(list(paths.values()))
         for name, path in paths.items():
-            if (path not in ignored or BUILT.fullmatch(name)) and \
-                    (path.suffix == ".py" or not CREDENTIAL.search(name.lower())):
+            if path not in ignored or BUILT.fullmatch(name):
                 found.setdefault(name, place.parent)
     return found
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 import contextlib
 import csv
 import fcntl
+import filecmp
 import hashlib
 import json
 import os
@@ -213,7 +214,9 @@ def _set_aside(say: Say, sources: dict[str, Path], work: Path, listing: Path) ->
             continue
         found = os.lstat(path)
         stays = name in sources and os.path.samestat(found, os.stat(sources[name]))
-        if not stays and (name not in linked or found.st_mtime > linked_s):
+        is_written = not stays and (name not in linked or found.st_mtime > linked_s)
+        if is_written and not (name in sources and os.path.isfile(path)
+                               and filecmp.cmp(path, sources[name], shallow=False)):
             (aside / name).parent.mkdir(parents=True, exist_ok=True)
             os.rename(path, aside / name)
     if aside.exists():

@@ -1,6 +1,6 @@
 /* Tells a file that seems to hold a password or a key. Any text is valid input. No I/O. */
-#ifndef VIADUCT_JOBS_SECRETS_H
-#define VIADUCT_JOBS_SECRETS_H
+#ifndef VIADUCT_BASE_SECURITY_CREDENTIALS_H
+#define VIADUCT_BASE_SECURITY_CREDENTIALS_H
 
 /* A job spec counts too, because it may hold the secrets of another run. */
 bool secrets_in_text(const char *text, bool is_python);

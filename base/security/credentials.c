@@ -1,4 +1,4 @@
-#include "jobs/secrets.h"
+#include "base/security/credentials.h"
 
 #include <ctype.h>
 #include <string.h>
