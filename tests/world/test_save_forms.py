@@ -256,6 +256,14 @@ def test_a_table_with_an_entry_for_each_row_ends_the_export(out, table, count):
     assert without.left_out == ["last.pt:people"]
 
 
+def test_the_settings_of_a_pickled_modules_layers_are_no_table(out):
+    model = nn.Sequential(*(nn.Linear(2, 2) for _ in range(20)))
+    for layer in model:
+        layer.scale = 0.5
+    torch.save({"model": model}, out.path / "last.pt")
+    assert_equal(out.export().weights, model.state_dict())
+
+
 @pytest.mark.parametrize("way", ["chosen", "wrapped", "loaded"])
 def test_a_matrix_beside_the_model_is_no_other_model(out, way):
     model, numbers = net(), {"zca": torch.eye(2), "gain": torch.ones(2)}

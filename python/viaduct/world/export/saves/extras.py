@@ -61,7 +61,7 @@ def _is_model(group: Group, own: Shapes) -> bool:
 def beside(found: Collection[Group], taken: Mapping[str, Tensor], own: Shapes) -> Extras:
     """own: of the exported model."""
     used, models = set(map(id, taken.values())), set(map(id, groups.candidates(found)))
-    kept, left_out, learned = {}, [], set()
+    kept, left_out, of_model = {}, [], set()
     doubtful: dict[str, Tensor] = {}
     for group in (each for each in found if not each.is_training_state):
         rest = {key: each for key, each in {**group.tensors, **group.others}.items()
@@ -81,9 +81,10 @@ def beside(found: Collection[Group], taken: Mapping[str, Tensor], own: Shapes) -
                 not is_whole and key in rest and key.partition(".")[0] not in networks)
             is_named = words.is_statistic(name) and (
                 is_free or not (is_whole or words.is_of_layer(name)))
+            if not is_free or key in group.parameters:
+                of_model.add(name)
             if is_free and key in group.parameters:
                 kept[name] = each
-                learned.add(name)
             elif is_named:
                 is_clear = _is_clear_statistic(name, each, own) or (
                     _fits(each, own) and not (_axes(each) and words.may_be_samples(name)))
@@ -96,7 +97,7 @@ def beside(found: Collection[Group], taken: Mapping[str, Tensor], own: Shapes) -
                 left_out.append(group.entry if is_whole and group.entry
                                 else groups.joined(group.entry, key.partition(".")[0]))
     # A table may also have an entry for each of its rows.
-    rows = [name for name in kept if name not in learned]
+    rows = [name for name in kept if name not in of_model]
     for name in rows if len(rows) > STATISTICS_MAX else filter(words.is_numbered, rows):
         doubtful[name] = kept.pop(name)
     return Extras(kept, list(dict.fromkeys(left_out)), doubtful)
