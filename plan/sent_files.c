@@ -13,7 +13,7 @@ enum { CODE, OTHERS, STAYING, LARGE };
 static const char *const kinds[PLAN_SENT_KINDS] = {"code", "configuration", "staying", "large"};
 static const char *const headings[PLAN_SENT_KINDS] = {
     "  code: ", "  other files: ", "these stay here, unless worker.inputs names them: ",
-    "large inputs, which a site with `via: join` must have: "};
+    "large inputs, which travel only to a site with `via: ssh`: "};
 
 static const char *next_name(const char *name)
 {

@@ -59,6 +59,7 @@ def test_an_empty_machine_gets_all_that_it_needs_and_no_more(lab):
     plan = json.loads(lab.viaduct("plan", "job.yaml", "--json").stdout)["ssh"]["cloud"]
     assert plan == {"packages": dict.fromkeys(["edited", "private", "public", "twin"], "1.0"),
                     "own_packages": ["in_place/__init__.py"],
+                    "withheld": ["in_place/secrets.yaml"],
                     "inputs": ["data/train/rows.bin", "models/base/weights"]}
     assert "data, models/base (2 files, 6.0 MB)" in lab.viaduct("plan", "job.yaml").stdout
     assert re.search(r"ok +site cloud +gpu: .* free in",

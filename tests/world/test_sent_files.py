@@ -377,7 +377,7 @@ def test_large_inputs_stay_and_small_ones_travel_from_any_place_in_the_list(proj
     inputs = worker(inputs=["most.bin", "./many/", "data", "model", "less.bin", "many/labels.csv",
                             "inside", "data/"])
     assert sent(project, worker=inputs) == ["inside/a.txt", "less.bin", "many/labels.csv"]
-    assert "must have: data, many, model, most.bin\n" in plan(project, worker=inputs)
+    assert "`via: ssh`: data, many, model, most.bin\n" in plan(project, worker=inputs)
     assert json.loads(plan(project, "--json", worker=worker(inputs=["./"])))["sent_files"][
         "large"] == ["."]
     assert "large inputs" not in plan(project, worker=worker(inputs=["most.bin"]))
@@ -386,7 +386,7 @@ def test_large_inputs_stay_and_small_ones_travel_from_any_place_in_the_list(proj
 def test_an_input_is_large_if_its_two_copies_exceed_the_image(project):
     write(project, {"src/train.py": "", "src/words.bin": " " * (3 << 20)})
     inputs = worker(program="src/train.py", inputs=["src/words.bin"])
-    assert "must have: src/words.bin\n" in plan(project, worker=inputs)
+    assert "`via: ssh`: src/words.bin\n" in plan(project, worker=inputs)
 
 
 def test_a_site_with_an_older_checkout_runs_the_modules_of_the_run(workspace):

@@ -89,8 +89,9 @@ class Cargo:
         self.cache = f"projects/{_digest(f'{socket.gethostname()} {working_folder}')}"
         self.inputs = [File.at(Path(start.folder), name)
                        for name in dict.fromkeys(selection.input_names(start))]
-        own = [File.at(folder, name) for name, folder in
-               selection.own_files(start, found.own, library_of(program)).items()]
+        chosen = selection.own_files(start, found.own, library_of(program))
+        self.withheld = [name for name in found.own if name not in chosen]
+        own = [File.at(folder, name) for name, folder in chosen.items()]
         self.own = _frozen(own, snapshot) if snapshot else own
 
     @property

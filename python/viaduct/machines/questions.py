@@ -63,6 +63,8 @@ def _lines(cargo: Cargo, start: Start) -> Iterator[str]:
         yield "no installed package, because `setup` provides them"
     if cargo.own:
         yield f"your own packages: {_some([file.name for file in cargo.own])}"
+    if cargo.withheld:
+        yield f"not these, which are local or seem to hold a secret: {_some(cargo.withheld)}"
     if cargo.inputs:
         count, size = len(cargo.inputs), size_text(sum(file.size_bytes for file in cargo.inputs))
         yield f"large inputs: {_some(start.inputs)} ({count} file{'s' * (count > 1)}, {size})"
@@ -84,5 +86,6 @@ def plan(program: Path, start: Start, sites: Mapping[str, Given]) -> dict[str, A
         answer["cargo"][site] = {
             "packages": {name: each.version for name, each in cargo.packages.items()},
             "own_packages": [file.name for file in cargo.own],
+            "withheld": cargo.withheld,
             "inputs": [file.name for file in cargo.inputs]}
     return answer

@@ -159,7 +159,8 @@ def install(say: Say, uv: str, folder: str, python: str, pins: dict[str, str],
                     found = [name for name, each in zip(pins, tries) if not each.returncode]
                 tried = pip_install(found) if found else tried
             if tried.returncode:
-                say(f"cannot download packages, so it gets copies of yours: {_words(tried)}")
+                say("gets copies of your packages, because it cannot download them. A uv.toml on "
+                    f"the machine can name a mirror or certificates. uv said: {_words(tried)}")
         installed = {canonical(info.name.split("-")[0]): info
                      for info in environment.glob("lib/*/site-packages/*.dist-info")}
         # A stranger's package may have the name and the version of a private one.
