@@ -1,12 +1,15 @@
 """checkpoint.folder behaves like a network disk while the program runs. No torch."""
 import contextlib
 import errno
+import io
 import json
 import os
 import random
 import re
 import shutil
 import threading
+import types
+import zipfile
 from concurrent.futures import ThreadPoolExecutor
 
 import harness
@@ -17,7 +20,7 @@ from world.folder_sites import files_in
 
 from viaduct.common.messages.mail import WorldLost
 from viaduct.errors import ViaductError
-from viaduct.world.folder.contents import catalog, pacing, staging
+from viaduct.world.folder.contents import blocks, catalog, pacing, staging
 from viaduct.world.folder.files import cached, disk, entries, ledger, placing, stored
 from viaduct.world.folder.live import applying, board, keeper
 
@@ -403,6 +406,58 @@ def test_a_save_costs_only_its_new_bytes(make, monkeypatch, count, size_bytes):
     assert not {path.stat().st_ino for path in run.folder.glob("run/ckpt/*/step-*/*")} & {
         path.stat().st_ino for path in run.folder.glob("*/out/*/*")}
     assert run.start().step == 5 and not run.link.notices     # pruning has left it whole
+
+
+def archive(head_bytes, *members):
+    """A file as torch.save writes it: a description, and then each tensor."""
+    with zipfile.ZipFile(data := io.BytesIO(), "w") as made:
+        for at, member in enumerate([bytes(head_bytes), *members]):
+            made.writestr(f"{head_bytes}/{at}", member)
+    return data.getvalue()
+
+
+@pytest.mark.parametrize("piece_bytes", [2 * MIB, 32 * MIB])
+def test_a_tensor_crosses_once_wherever_it_lies_in_its_file(make, monkeypatch, piece_bytes):
+    monkeypatch.setattr(staging, "PIECE_BYTES_MIN", piece_bytes)
+    run, frozen = started(make), [content(at, size) for at, size in enumerate((3 * MIB, 99_000))]
+    for step in 1, 2, 3:
+        saved = archive(step * 77, frozen[0], content(f"head {step}", 9_000), frozen[1])
+        run.write(0, "last.pt", saved)
+        run.barrier()
+        run.step()
+        run.await_copy(step)
+        assert run.files() == {"last.pt": saved}
+    assert run.world.sent_bytes[0] < 3 * MIB + 99_000 + 3 * 70_000
+    (run.roots[1] / "last.pt").write_bytes(b"half")
+    assert run.start().step == 3 and run.files() == {"last.pt": saved}
+
+
+def test_blocks_that_only_seem_equal_cost_another_try_and_no_byte_of_a_save(make, monkeypatch):
+    monkeypatch.setattr(blocks, "zlib", types.SimpleNamespace(crc32=lambda *_: 1))
+    run = started(make)
+    for step in 1, 2:
+        run.write(0, "last.pt", saved := archive(9, content(step, 2 * MIB)))
+        run.barrier()
+        run.step()
+        run.await_copy(step)
+        assert run.files() == {"last.pt": saved}
+    assert run.world.sent_bytes[0] > 5 * MIB and not run.link.notices
+
+
+def test_a_tensor_that_both_sites_write_does_not_cross(make, monkeypatch):
+    monkeypatch.setattr(pacing, "SHARE", -1)
+    run, stage, is_free = started(make), staging.Stager._stage, threading.Event()
+    monkeypatch.setattr(staging.Stager, "_stage", lambda stager, *given: (
+        stager._site == 0 or is_free.wait()) and stage(stager, *given))
+    saved = {f"{site}.pt": archive(site, content("both", 8 * MIB)) for site in (1, 0)}
+    for path, data in saved.items():
+        run.write(int(path[0]), path, data)
+        run.barrier()
+    wait_for(lambda: run.copies[1]._supply.transfer._taken_bytes)
+    is_free.set()
+    run.step()
+    run.await_copy(1)
+    assert run.files() == saved and sum(run.world.sent_bytes.values()) < 100_000
 
 
 def test_a_damaged_content_is_in_no_later_copy(make):

@@ -24,6 +24,7 @@ from world.saved_folders import Folder, assert_equal
 
 from viaduct.compress.needs import ExportError
 from viaduct.world.export import models
+from viaduct.world.folder.contents import layout
 
 
 @pytest.fixture
@@ -348,6 +349,32 @@ def test_the_state_and_the_records_of_a_training_raise_no_doubt(out):
     assert not any(name.startswith(("fixed", "replay", "args", "curves")) for name in found.extras)
     assert all(numpy.ndim(each) == 0 for each in found.extras.values()), found.extras
     assert set(found.left_out) >= others.keys() - {"resume.pt"} and out.first_save() == ""
+
+
+@pytest.mark.parametrize("form", ["torch", "distributed", "safetensors", "npz"])
+def test_the_tensors_of_a_save_are_found_and_damage_raises_nothing(tmp_path, form, seed):
+    state = {"a": torch.rand(20_000), "b": torch.rand(9), "c": torch.rand(20_000)}
+    {"torch": lambda: torch.save(state, tmp_path / "save"),
+     "distributed": lambda: dcp.save(state, checkpoint_id=tmp_path, no_dist=True),
+     "safetensors": lambda: safetensors.torch.save_file(state, tmp_path / "save", {"n": "1"}),
+     "npz": lambda: numpy.savez(tmp_path / "save", **state)}[form]()
+    whole = max((path.read_bytes() for path in tmp_path.iterdir()), key=len)
+
+    def pieces(data):
+        found = layout.tensors(len(data), lambda at, size: data[at:at + size], 1 << 16)
+        edges = [0, *(edge for at, size in found for edge in (at, at + size)), len(data)]
+        assert edges == sorted(edges)
+        return [data[at:at + size] for at, size in found]
+
+    header_bytes = 128 * (form == "npz")
+    assert sorted(piece[header_bytes:] for piece in pieces(whole)) == sorted(
+        state[name].numpy().tobytes() for name in "ac")
+    dice = random.Random(seed)
+    for _ in range(20_000 if harness.FULL else 300):
+        damaged = bytearray(whole)
+        for _ in range(dice.randint(1, 4)):
+            damaged[dice.randrange(-1500, 1000)] = dice.choice([0, 255, dice.randrange(256)])
+        pieces(bytes(damaged))
 
 
 def test_another_state_of_a_model_without_layers_raises_no_doubt(out):

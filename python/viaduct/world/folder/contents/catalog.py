@@ -3,6 +3,7 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import itertools
 import threading
 import time
 from collections.abc import Iterable, Iterator
@@ -12,6 +13,7 @@ from pathlib import Path
 from ..files import entries, stored
 from ..files.entries import Entry, Key
 from ..files.stored import Piece
+from .blocks import Blocks
 from .pool import Pool
 
 FOLDER, COPY, READER = NEEDS = range(3)     # who needs a content; the last is served first
@@ -29,6 +31,9 @@ class Loan:
     is_announced: bool
     spans: list[tuple[int, int]]        # offset and size of the pieces that nobody reads yet
     count: int
+    piece_bytes: int                    # of all but the last
+    block_spans: list[tuple[int, int]] | None = None        # None: nobody has looked yet
+    looking: threading.Lock = field(default_factory=threading.Lock)
     done: dict[int, Piece] = field(default_factory=dict)    # by offset
     ends: str | None = None     # a hash of the two ends of a log that no descriptor keeps
     is_astray: bool = False     # the file has left its path, and the keeper is to look for it
@@ -67,6 +72,7 @@ class Catalog:
         self._queues: dict[tuple[int, int], collections.OrderedDict[Key, Item]] = (
             collections.defaultdict(collections.OrderedDict))
         self.deferred: dict[Key, None] = {}     # only a reader waits for these; see defer()
+        self.blocks, self.staged_count = Blocks(), 0    # the pieces that were read from loans
 
     def item(self, key: Key) -> Item:
         with self.changed:
@@ -117,6 +123,12 @@ class Catalog:
         for item in filter(None, map(self._items.get, self.deferred if least == FOLDER else ())):
             if any(item.needs) and item.source == source and not self.has(item.key):
                 yield item
+
+    def is_staging(self, rank: int) -> bool:
+        """Returns whether this parent, of that rank, is reading new files of its program."""
+        with self.changed:
+            return any(item.loan and item.loan.is_announced
+                       for item in itertools.islice(self.wanted(rank), 1))
 
     def learn(self, key: Key, pieces: list[Piece], source: int | None = None) -> None:
         """Notes the pieces of a content. Without any, the content is lost."""

@@ -19,6 +19,7 @@ from ..exchange.wires import Wires
 from ..files import cached, disk, stored, union
 from ..files.entries import LOG, Entry, Key
 from ..files.stored import Piece
+from . import blocks
 from .catalog import Catalog, Item, Loan
 
 THREADS_MAX = 8
@@ -57,6 +58,7 @@ class Stager:
         self._news: News = []
         self.announce: Callable[[News], None] = lambda news: None
         self.announce_piece: Callable[[Key, Piece], None] = lambda key, piece: None
+        self.announce_blocks: Callable[[Piece, list[blocks.Block]], None] | None = None
         for _ in range(min(THREADS_MAX, len(os.sched_getaffinity(0)))):
             wires.spawn(self._work)
 
@@ -70,7 +72,7 @@ class Stager:
         is_draft: the file is Viaduct's own, and is deleted afterwards.
         """
         entry, spans = found._replace(inode=inode or self.new_inode()), spans_of(found)[::-1]
-        loan = Loan(path, found, is_announced, spans, len(spans))
+        loan = Loan(path, found, is_announced, spans, len(spans), spans[-1][1])
         if is_draft:
             loan.cleanup.callback(path.unlink, missing_ok=True)
         elif self._descriptors.acquire(blocking=False):
@@ -132,10 +134,36 @@ class Stager:
         if loan.ends is not None and loan.ends != _ends_of(path, loan.found):
             raise disk.Changed(path.name)
 
+    def _block_spans(self, loan: Loan) -> list[tuple[int, int]]:
+        """Only a large file that goes to other sites has any."""
+        def read(offset: int, size_bytes: int) -> bytes:
+            return b"".join(disk.read(loan.path, loan.found, offset, size_bytes))
+
+        if not (self.announce_blocks and loan.is_announced and loan.found.kind != LOG
+                and loan.found.size_bytes >= stored.SMALL_BYTES):
+            return []
+        with loan.looking:
+            if loan.block_spans is None:
+                # A file of one piece gets blocks of the same size, however that file grows.
+                loan.block_spans = blocks.spans_of(
+                    loan.found.size_bytes, max(loan.piece_bytes, PIECE_BYTES_MIN), read)
+            return loan.block_spans
+
+    def _add(self, loan: Loan, offset: int, size_bytes: int) -> Piece:
+        found: list[blocks.Block] = []
+        piece = self._catalog.pool.add(blocks.described(
+            self._read(loan, offset, size_bytes), offset, self._block_spans(loan), found),
+            size_bytes)
+        if found and self.announce_blocks:
+            self._catalog.blocks.enter(piece.sha256, found)
+            self.announce_blocks(piece, found)
+        self._catalog.staged_count += 1
+        return piece
+
     def _stage(self, item: Item, loan: Loan, offset: int, size_bytes: int) -> None:
         catalog, piece = self._catalog, None
         try:
-            piece = catalog.pool.add(self._read(loan, offset, size_bytes), size_bytes)
+            piece = self._add(loan, offset, size_bytes)
         except disk.Changed as change:
             if isinstance(change, disk.Moved) and self.is_followed:
                 with catalog.changed:

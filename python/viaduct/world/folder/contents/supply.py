@@ -28,6 +28,7 @@ class Supply:
         self.stager = Stager(self.catalog, wires, root, sites.own)
         self.transfer = Transfer(self.catalog, wires, sites.others)
         self.stager.announce_piece = self.transfer.announce_piece
+        self.stager.announce_blocks = self.transfer.announce_blocks if sites.others else None
 
     def keep_tidy(self) -> None:
         """Frees what nobody needs, from now on."""

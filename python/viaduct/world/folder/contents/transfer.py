@@ -11,15 +11,16 @@ import contextlib
 import queue
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Callable
 
 from ....errors import ViaductError
 from ..exchange.wires import WAIT_S, Wires
-from ..files.entries import Key
+from ..files.entries import Key, Malformed
 from ..files.stored import PACK_BYTES, Piece
-from . import pacing
+from . import blocks, pacing
 from .catalog import FOLDER, READER, Catalog, Item, decode_pieces
+from .layout import Span
 from .staging import News
 
 KEY = b"folder-contents"
@@ -27,24 +28,43 @@ JOB_PIECES_MAX = 4096
 PAUSE_S = 0.01
 LANES = FOLDER, FOLDER, READER      # the least need that each serves
 Job = dict[Piece, Item]
+Plans = dict[Piece, list[blocks.Part]]
+Order = list[tuple[Piece, list[Span]]]      # what the receiver lacks of each piece
 
 
 class Cancelled(Exception):
-    """Reports that nobody needs the pieces any more."""
+    """Reports that nobody needs the pieces any more, or that the site now has more of them."""
 
 
 class _Stream:
     """Cuts a stream of chunks into parts of other sizes."""
 
     def __init__(self, chunks: Iterator[bytes]) -> None:
-        self._chunks, self._rest = chunks, memoryview(b"")
+        self._chunks, self._rest, self._at = chunks, memoryview(b""), 0
 
     def take(self, size_bytes: int) -> Iterator[bytes]:
         """Yields the next `size_bytes` bytes, or fewer at the end of the stream."""
         while size_bytes and (rest := self._rest or memoryview(next(self._chunks, b""))):
             chunk, self._rest = rest[:size_bytes], rest[size_bytes:]
             size_bytes -= len(chunk)
+            self._at += len(chunk)
             yield bytes(chunk)
+
+    def take_at(self, offset: int, size_bytes: int) -> Iterator[bytes]:
+        """Passes over the bytes up to that offset, and then yields as take() does."""
+        collections.deque(self.take(max(offset - self._at, 0)), maxlen=0)
+        yield from self.take(size_bytes)
+
+
+def _decode_order(pieces: object, spans: object) -> Order:
+    if not isinstance(spans, list):
+        raise Malformed("the parts of a job are not valid")
+    return [(piece, [(offset, size) for offset, size in blocks.decode_numbers(rows, 2)])
+            for piece, rows in zip(decode_pieces(pieces), spans)]
+
+
+def _lacking_bytes(plans: Iterable[list[blocks.Part]]) -> int:
+    return sum(size_bytes for parts in plans for _, size_bytes in blocks.lacking(parts))
 
 
 class Transfer:
@@ -52,7 +72,7 @@ class Transfer:
         self._catalog, self._wires, self._peers = catalog, wires, peers
         self._taken_bytes: dict[Piece, int] = {}        # of the pieces that are under way
         self._hurried: set[int] = set()     # the peers whose third lane is in use
-        self._orders: dict[tuple[int, int], queue.Queue[list[Piece] | int]] = {
+        self._orders: dict[tuple[int, int], queue.Queue[Order | int]] = {
             (peer, lane): queue.Queue() for peer in peers for lane in range(len(LANES))}
         self.is_link_busy: Callable[[], bool] = bool
         self._turns = {(peer, need): (threading.Lock(), pacing.Window())
@@ -65,7 +85,8 @@ class Transfer:
                 "news": self._hear,
                 "piece": self._hear_piece,
                 "reads": lambda _, keys, change: catalog.need(keys, READER, change),
-                "job": lambda peer, lane, rows: self._orders[peer, lane].put(decode_pieces(rows)),
+                "blocks": self._hear_blocks,
+                "job": lambda peer, lane, *rows: self._orders[peer, lane].put(_decode_order(*rows)),
                 "chunk": lambda peer, lane, size: self._orders[peer, lane].put(int(size))})
 
     def announce(self, news: News) -> None:
@@ -73,6 +94,14 @@ class Transfer:
 
     def announce_piece(self, key: Key, piece: Piece) -> None:
         self._wires.send(self._peers, KEY, "piece", key, [piece])
+
+    def announce_blocks(self, piece: Piece, found: list[blocks.Block]) -> None:
+        self._wires.send(self._peers, KEY, "blocks", [piece], found)
+
+    def _hear_blocks(self, _peer: int, pieces: object, rows: object) -> None:
+        for piece in decode_pieces(pieces):
+            self._catalog.blocks.name(
+                piece.sha256, [blocks.Block(*row) for row in blocks.decode_numbers(rows, 3)])
 
     def _hear_piece(self, peer: int, key: Key, rows: object) -> None:
         self._catalog.learn_early(key, decode_pieces(rows), peer)
@@ -93,14 +122,16 @@ class Transfer:
                    else self._taken_bytes.get(piece, 0) for piece in item.pieces or item.early)
 
     # ---- the sender ----
-    def _read(self, pieces: list[Piece]) -> Iterator[bytes]:
-        """Yields the bytes of these pieces, and ends early at one that is gone.
-
-        The receiver sees that by its hash.
-        """
+    def _read_piece(self, sha256: str) -> Iterator[bytes]:
+        """Ends early if the piece is gone. The receiver sees that by its hash."""
         with contextlib.suppress(KeyError, FileNotFoundError, ViaductError):
-            for piece in pieces:
-                yield from filter(None, self._catalog.pool.read_piece(piece.sha256))
+            yield from filter(None, self._catalog.pool.read_piece(sha256))
+
+    def _read(self, order: Order) -> Iterator[bytes]:
+        for piece, spans in order:
+            stream = _Stream(self._read_piece(piece.sha256))
+            for span in spans:
+                yield from stream.take_at(*span)
 
     def _serve(self, peer: int, lane: int) -> None:
         stream = _Stream(iter(()))
@@ -138,50 +169,79 @@ class Transfer:
                     job = self._job(peer, lane)
                     self._taken_bytes.update(dict.fromkeys(job, 0))
                 self._hurried.update(hurried)
-                self._wires.send([peer], KEY, "job", lane, list(job))
-                self._store(job, _Stream(self._chunks(peer, lane, job, asked, turn.close)))
+                self._fetch_job(peer, lane, job, asked, turn.close)
             for _ in asked:
                 self._take(peer, lane)
-            self._wires.send([peer], KEY, "job", lane, [])      # the sender closes its file
+            self._wires.send([peer], KEY, "job", lane, [], [])      # the sender closes its file
             self._hurried.difference_update(hurried)
             with changed:
                 for piece in job:
                     del self._taken_bytes[piece]
                 changed.notify_all()
 
-    def _store(self, job: Job, stream: _Stream) -> None:
-        def counted(piece: Piece) -> Iterator[bytes]:
-            for chunk in stream.take(piece.size_bytes):
-                self._taken_bytes[piece] += len(chunk)
-                yield chunk
+    def _plan(self, piece: Piece) -> list[blocks.Part]:
+        if self._catalog.pool.has(piece.sha256):
+            return [blocks.Part(piece.sha256, 0, piece.size_bytes)]
+        return self._catalog.blocks.plan(piece, self._catalog.pool.has)
+
+    def _fetch_job(self, peer: int, lane: int, job: Job,
+                   asked: collections.deque[tuple[int, float]],
+                   end_turn: Callable[[], None]) -> None:
+        plans = {piece: self._plan(piece) for piece in job}
+        sources = {part.source for parts in plans.values() for part in parts if part.source}
+        self._catalog.pool.hold(sources)
+        try:
+            self._wires.send([peer], KEY, "job", lane, list(job),
+                             list(map(blocks.lacking, plans.values())))
+            self._store(job, plans, _Stream(self._chunks(peer, lane, job, plans, asked, end_turn)))
+        finally:
+            self._catalog.pool.release(sources)
+
+    def _store(self, job: Job, plans: Plans, stream: _Stream) -> None:
+        def assembled(piece: Piece) -> Iterator[bytes]:
+            sources = {part.source: _Stream(self._read_piece(part.source))
+                       for part in plans[piece] if part.source}
+            for source, offset, size_bytes in plans[piece]:
+                for chunk in (sources[source].take_at(offset, size_bytes) if source
+                              else stream.take(size_bytes)):
+                    self._taken_bytes[piece] += len(chunk)
+                    yield chunk
 
         for piece, item in job.items():
-            got = self._catalog.pool.add(counted(piece), piece.size_bytes)
+            got = self._catalog.pool.add(assembled(piece), piece.size_bytes)
             self._catalog.pool.release([got.sha256])
+            named = self._catalog.blocks.take(piece.sha256)     # so another try gets all bytes
             if got != piece:
-                self._catalog.learn(item.key, [])
+                if not any(part.source for part in plans[piece]):
+                    self._catalog.learn(item.key, [])
                 return
+            self._catalog.blocks.enter(piece.sha256, named)
 
     def _take(self, peer: int, lane: int) -> bytes:
         while not (message := self._wires.mail.take(peer, b"%s/%d" % (KEY, lane), WAIT_S)):
             self._wires.check()
         return bytes(message[1])
 
-    def _chunks(self, peer: int, lane: int, job: Job, asked: collections.deque[tuple[int, float]],
+    def _chunks(self, peer: int, lane: int, job: Job, plans: Plans,
+                asked: collections.deque[tuple[int, float]],
                 end_turn: Callable[[], None]) -> Iterator[bytes]:
         """Asks a peer for the chunks of a job, and yields them as they arrive.
 
         asked: gets the size and the time of each chunk that has not arrived.
         """
-        left_bytes, items = sum(piece.size_bytes for piece in job), set(job.values())
-        window = self._turns[peer, LANES[lane]][1]
+        left_bytes, items = _lacking_bytes(plans.values()), set(job.values())
+        window, staged_count = self._turns[peer, LANES[lane]][1], -1
         while left_bytes or asked:
             self._wires.check()
             if not any(any(item.needs) for item in items):
                 raise Cancelled
+            # This site's own new files may have the same tensors, so they come first.
+            is_busy = self._catalog.is_staging(self._wires.rank) or bool(self._hurried)
+            if staged_count != (staged_count := self._catalog.staged_count) and _lacking_bytes(
+                    self._plan(piece) for piece in job) < left_bytes:
+                raise Cancelled
             is_urgent = LANES[lane] == READER or any(item.needs[READER] for item in items)
-            if is_urgent or not pacing.must_yield(bool(self._hurried) or self.is_link_busy(),
-                                                  time.monotonic()):
+            if is_urgent or not pacing.must_yield(is_busy or self.is_link_busy(), time.monotonic()):
                 while size := window.next_chunk(sum(each[0] for each in asked), left_bytes):
                     self._wires.send([peer], KEY, "chunk", lane, size)
                     asked.append((size, time.monotonic()))
