@@ -5,7 +5,7 @@ script. It is one plain process; `baseline` shows that a run gives the same loss
 one thing per run, with the first seed. Its best setting with overlap and int4 is the candidate.
 `seeds`, `four`, `fine-tuning`, `cnn` and `muon` try the candidate on what the tuning never saw.
 `unchanged` compares a DDP program with its port. `proposals` has the longer rounds that
-`viaduct plan --link` may propose.
+`viaduct plan --link` may propose. `rounding` tries the codecs of an unchanged program at four sites.
 
 The same command continues, also inside a port's run. The machine may be busy with other work.
 After a change of Viaduct's arithmetic, use a new --folder.
@@ -165,6 +165,16 @@ class Benchmark:
     def four(self) -> None:
         self.seeds(4)
 
+    def rounding(self) -> None:
+        """At four sites, a codec rounds each addend of an unchanged program, and then the sum."""
+        jobs = [self._first._replace(seed=seed, steps=self._first.steps // 3)
+                for seed in UNUSED_SEEDS]
+        local = {**PLAIN, "outer": "auto"}
+        for name, setting in (("int8", {"codec": "int8"}), ("local steps", local),
+                              ("local steps, int4", {**local, "codec": "int4"})):
+            found = [self._above(name, job, {**setting, "parallel": "torchrun"}, 4) for job in jobs]
+            print(f"{name} at 4 sites: {statistics.mean(found):+.2%}", flush=True)
+
     def _unseen(self, name: str, job: Job) -> None:
         candidate = self._candidate
         job = self._with_best_rate(job._replace(seed=UNUSED_SEEDS[0]))
@@ -189,7 +199,7 @@ class Benchmark:
 
 def main() -> None:
     parts = ["baseline", "changes", "seeds", "unchanged", "proposals", "alone", "fine-tuning",
-             "cnn", "four", "muon"]
+             "cnn", "four", "muon", "rounding"]
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("parts", nargs="*", default=parts, help=", ".join(parts))
     parser.add_argument("--size", choices=SIZES, default="full",

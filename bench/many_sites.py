@@ -1,0 +1,93 @@
+"""Counts the bytes that an unchanged program sends between its sites. A JSON line per row.
+
+No time is measured, so the machine may be busy.
+"""
+from __future__ import annotations
+
+import argparse
+import contextlib
+import itertools
+import json
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from one_world import HERE, PATIENCE_S, VIADUCT, Json, harness
+
+BITS = {"none": 32, "bf16": 16, "int8": 8.125, "int4": 4.25}
+ELEMENTS, STEPS = 2_500_000, 4
+TOPOLOGIES = "mesh", "gateway", "hub"
+
+
+def sent_bytes(topology: str, count: int, *arguments: object, **keys: object) -> list[int]:
+    """Makes a run with so many training sites, and returns what each site has sent."""
+    door = {"door": f"127.0.0.1:{harness.free_ports(1)[0]}"}
+    sites: list[Json] = [{"name": f"s{at}", "ranks": 1, "threads": 1, "gpus": 0,
+                          "via": "local" if topology == "mesh" else "join"} for at in range(count)]
+    if topology == "gateway":
+        sites[0].update(via="local", **door)
+    elif topology == "hub":
+        sites.insert(0, {"name": "hub", "ranks": 0, **door})
+    if topology != "mesh":
+        keys["coordinator"] = {"door": sites[0]["name"]}
+    env = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    with tempfile.TemporaryDirectory() as name, contextlib.ExitStack() as stack:
+        folder, processes = Path(name), list[subprocess.Popen[bytes]]()
+        log = stack.enter_context((folder / "log").open("a"))
+
+        def start(*words: str | Path) -> None:
+            processes.append(stack.enter_context(subprocess.Popen(
+                [VIADUCT, *words], cwd=folder, env=env, stdout=log, stderr=log)))
+            stack.callback(processes[-1].terminate)
+
+        (folder / "job.yaml").write_text(json.dumps({
+            "viaduct": "v1", "name": "bytes", "parallel": "torchrun", "export": None,
+            "worker": {"program": str(HERE / "many_sites_script.py"),
+                       "args": list(map(str, arguments))}, "sites": sites, **keys}))
+        start("run", "job.yaml", "--dir", "run")
+        for site in (each["name"] for each in sites if each.get("via") == "join"):
+            token = folder / f"run/state/tokens/{site}.token"
+            harness.wait_for(token.exists, PATIENCE_S, running=processes)
+            start("join", "--token", token, "--dir", site)
+        if any([process.wait() for process in processes]):
+            sys.exit((folder / "log").read_text())
+        topology_file = json.loads((folder / "run/topology.json").read_text())
+        return [site["wan_sent_bytes"] for site in topology_file["sites"]]
+
+
+def sums(topology: str, count: int, codec: str) -> Json:
+    """The minimum counts tensors: a hub must send one to each site, and a gateway to each other."""
+    least = {"mesh": 2 * (count - 1) / count, "gateway": count - 1, "hub": count}[topology]
+    busiest = max(sent_bytes(topology, count, "sums", STEPS,
+                             sync={"between": {"codec": codec}})) / STEPS
+    return {"topology": topology, "sites": count, "codec": codec,
+            "mb_per_step": round(busiest / 1e6, 1),
+            "by_minimum": round(busiest / (least * ELEMENTS * BITS[codec] / 8), 3)}
+
+
+def frozen() -> Json:
+    """Three saves of 100 MB, in which ten frozen tensors of 9 MB lie between the trained ones."""
+    without, with_saves = (sum(sent_bytes("gateway", 2, part, 7, checkpoint={"folder": "out"}))
+                           for part in ("sums", "frozen"))
+    return {"mb_for_three_saves": round((with_saves - without) / 1e6, 1)}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("part", choices=("sums", "frozen"))
+    parser.add_argument("--topologies", nargs="+", choices=TOPOLOGIES, default=TOPOLOGIES)
+    parser.add_argument("--sites", nargs="+", type=int, default=[2, 4, 8])
+    parser.add_argument("--codecs", nargs="+", choices=BITS, default=list(BITS))
+    given = parser.parse_args()
+    if given.part == "frozen":
+        print(json.dumps(frozen()))
+        return
+    for topology, count, codec in itertools.product(given.topologies, given.sites, given.codecs):
+        count -= topology == "hub" and count == 8       # the hub is one of a run's eight sites
+        print(json.dumps(sums(topology, count, codec)), flush=True)
+
+
+if __name__ == "__main__":
+    main()
