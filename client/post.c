@@ -157,7 +157,7 @@ static void enqueue(struct viaduct_post *p, struct post_line *line, struct mail_
         fail(p, ERR_NO_MEMORY, "no memory for a message");
     } else if (line) {
         item->cost_bytes = (uint32_t)mail_cost(item->size - 2u * item->to_count, item->to_count);
-        line->spent_bytes += item->kind == MAIL_DATA ? item->cost_bytes : 0;
+        line->spent_bytes += item->to_count ? item->cost_bytes : 0;
         p->kept_bytes += item->cost_bytes;
     } else {
         post_arrive(p, item);
@@ -181,11 +181,12 @@ static bool has_room(const struct viaduct_post *p, const struct post_line *line)
 
 int viaduct_post_send(struct viaduct_post *p, int32_t line, const void *to, uint32_t to_count,
                       const void *key, uint32_t key_size, const void *body, uint32_t size,
-                      uint32_t wait_ms)
+                      int32_t encoding, uint32_t wait_ms)
 {
     struct timespec deadline = deadline_after(wait_ms);
     struct post_line *over = line < 0 ? NULL : &p->line[line];
-    const struct msg_mail m = {.kind = MAIL_DATA,
+    const struct msg_mail m = {.kind = encoding < 0 ? MAIL_DATA : MAIL_ADDEND,
+                               .encoding = (uint8_t)MAX(encoding, 0),
                                .rank = (uint16_t)p->rank,
                                .key = key_of(key, key_size),
                                .to_count = over ? (uint16_t)to_count : 0};

@@ -60,10 +60,12 @@ VIADUCT_API int viaduct_post_open(const struct viaduct_post_config *config,
                                   struct viaduct_post **out, struct viaduct_error *error);
 /* Done when all servers have answered. */
 VIADUCT_API int viaduct_post_connect(struct viaduct_post *p, uint32_t wait_ms);
-/* line -1: to this rank itself. to: ranks of 16 bits, little-endian. */
+/* line -1: to this rank itself. to: ranks of 16 bits, little-endian.
+ * encoding -1: they get the body. Otherwise it is an addend, and they get the sum of theirs. */
 VIADUCT_API int viaduct_post_send(struct viaduct_post *p, int32_t line, const void *to,
                                   uint32_t to_count, const void *key, uint32_t key_size,
-                                  const void *body, uint32_t size, uint32_t wait_ms);
+                                  const void *body, uint32_t size, int32_t encoding,
+                                  uint32_t wait_ms);
 /* sender -1: anyone. out->sender also names a rank that has gone. */
 VIADUCT_API int viaduct_post_take(struct viaduct_post *p, int32_t sender, const void *key,
                                   uint32_t key_size, struct viaduct_post_taken *out,

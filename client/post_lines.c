@@ -148,8 +148,9 @@ static void on_gone(struct post_line *line, const struct msg_mail *m)
 static int on_mail(struct post_line *line, const struct msg_mail *m, size_t size, struct err *err)
 {
     struct viaduct_post *p = line->post;
-    if (m->kind == MAIL_OPEN || m->kind == MAIL_WATCH || (m->kind == MAIL_WELCOME) == line->flows ||
-        m->rank >= p->size || m->to_count || !spool_is_plausible(&line->spool, m->received))
+    if (m->kind == MAIL_OPEN || m->kind == MAIL_WATCH || m->kind == MAIL_ADDEND ||
+        (m->kind == MAIL_WELCOME) == line->flows || m->rank >= p->size || m->to_count ||
+        !spool_is_plausible(&line->spool, m->received))
         return err_set(err, ERR_CORRUPT, "an unexpected message of kind %u", m->kind);
     for (struct mail_item *item; (item = spool_pop(&line->spool, m->received));) {
         p->kept_bytes -= item->cost_bytes;

@@ -56,7 +56,7 @@ int viaduct_post_send_row(struct viaduct_post *p, const int8_t *lines, uint32_t 
         uint32_t size = size_of_piece(row);
         int result = viaduct_post_send(
             p, lines[row->done / MAIL_BODY_BYTES % line_count], to, to_count, key.bytes, key.size,
-            size ? row->data + row->done : key.bytes, size, left_ms(until_ms));
+            size ? row->data + row->done : key.bytes, size, -1, left_ms(until_ms));
         row->done += result == VIADUCT_POST_DONE ? size : 0;
         if (result != VIADUCT_POST_DONE || size < MAIL_BODY_BYTES)
             return result;

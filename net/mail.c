@@ -36,7 +36,7 @@ static void code_open(struct codec *c, struct mail_open *m)
 
 void code_mail(struct codec *c, struct msg_mail *m)
 {
-    choice(c, &m->kind, MAIL_DIED);
+    choice(c, &m->kind, MAIL_ADDEND);
     count16(c, &m->rank, MAIL_RANKS - 1);
     u64(c, &m->received);
     u64(c, &m->credit_bytes);
@@ -44,7 +44,9 @@ void code_mail(struct codec *c, struct msg_mail *m)
         code_open(c, &m->open);
     if (m->kind == MAIL_WELCOME)
         u32(c, &m->turn);
-    if (m->kind == MAIL_DATA) {
+    if (m->kind == MAIL_ADDEND)
+        u8(c, &m->encoding);
+    if (m->kind == MAIL_DATA || m->kind == MAIL_ADDEND) {
         count8(c, &m->key.size, MAIL_KEY_BYTES);
         raw(c, m->key.bytes, m->key.size);
         count16(c, &m->to_count, MAIL_RANKS);

@@ -21,6 +21,7 @@ enum mail_kind {
     MAIL_WATCH,  /* to the server: tell me when `rank` has closed or died */
     MAIL_CLOSED, /* to the server: my last message; from it: `rank` has said so */
     MAIL_DIED,   /* from the server: nothing more comes from `rank` */
+    MAIL_ADDEND, /* to the server: as MAIL_DATA, but the ranks get the sum of their addends */
 };
 
 /* Ranks are counted site by site, in this order. */
@@ -51,8 +52,9 @@ struct msg_mail {
     uint64_t credit_bytes;
     struct mail_open open; /* MAIL_OPEN */
     uint32_t turn;         /* MAIL_WELCOME: how often the rank has opened this channel before */
-    struct mail_key key;   /* MAIL_DATA */
-    uint16_t to_count;     /* MAIL_DATA; 0 from the server */
+    struct mail_key key;   /* MAIL_DATA, MAIL_ADDEND */
+    uint16_t to_count;     /* likewise; 0 from the server */
+    uint8_t encoding;      /* MAIL_ADDEND: enum encoding */
 };
 
 void code_mail(struct codec *c, struct msg_mail *m);

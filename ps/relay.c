@@ -5,6 +5,7 @@
 
 #include "base/base.h"
 #include "base/patience.h"
+#include "ps/mail_sums.h"
 #include "ps/relay.h"
 
 #define ROOM_SEATS_MIN 64u /* what a smaller room counts, which bounds the number of rooms */
@@ -31,6 +32,7 @@ struct relay_room {
     uint32_t connected, awaited; /* seats with a connection; taken ones without */
     uint64_t grown_bytes;
     bool has_death;
+    struct mail_sums sums;
     struct relay_seat seat[];
 };
 
@@ -61,23 +63,28 @@ static uint64_t window_bytes(const struct relay_seat *seat)
     return MIN(RELAY_ROOM_BYTES / seat->room->size, RELAY_WINDOW_BYTES) + seat->grown_bytes;
 }
 
-/* Frees an item that has reached all its receivers. In a large world few ranks may do all the
- * sending, so a window grows by what has passed through it. */
+/* In a large world few ranks may do all the sending, so a window grows by what has passed through
+ * it. */
+static void return_credit(const struct relay *r, struct relay_seat *to, uint64_t cost_bytes)
+{
+    struct relay_room *room = to->room;
+    uint64_t left =
+        MIN(RELAY_WINDOW_BYTES - window_bytes(to), RELAY_ROOM_BYTES - room->grown_bytes);
+    uint64_t more = MIN(left, cost_bytes);
+    to->grown_bytes += more;
+    room->grown_bytes += more;
+    to->freed_bytes += cost_bytes;
+    wake(r, to);
+}
+
+/* Frees an item that has reached all its receivers. */
 static void release(struct relay *r, struct relay_room *room, struct mail_item *item)
 {
     if (item->spools > 0)
         return;
-    if (item->kind == MAIL_DATA) {
-        struct relay_seat *from = &room->seat[item->rank];
-        uint64_t left =
-            MIN(RELAY_WINDOW_BYTES - window_bytes(from), RELAY_ROOM_BYTES - room->grown_bytes);
-        uint64_t more = MIN(left, item->cost_bytes);
-        from->grown_bytes += more;
-        room->grown_bytes += more;
-        from->freed_bytes += item->cost_bytes;
-        r->held_bytes -= item->cost_bytes;
-        wake(r, from);
-    }
+    if (item->kind == MAIL_DATA && !item->is_sum)
+        return_credit(r, &room->seat[item->rank], item->cost_bytes);
+    r->held_bytes -= item->cost_bytes;
     mail_item_free(item);
 }
 
@@ -170,6 +177,23 @@ static int check_data(const struct relay_seat *seat, unsigned to_count, struct r
     return 0;
 }
 
+/* Replaces an addend by its sum, or by NULL. Its credit returns at once: a rank that waited for
+ * credit could hold back the addend for which another rank's credit waits. */
+static int add(struct relay *r, struct relay_seat *seat, const uint16_t *to, unsigned to_count,
+               struct mail_item **item, struct err *err)
+{
+    struct mail_sums *sums = &seat->room->sums;
+    return_credit(r, seat, (*item)->cost_bytes);
+    r->held_bytes -= sums->held_bytes;
+    const int rc = mail_sums_add(sums, to, to_count, *item, item, err);
+    r->held_bytes += sums->held_bytes;
+    if (*item) {
+        (*item)->is_sum = true;
+        (*item)->cost_bytes = (uint32_t)mail_cost((*item)->size, to_count);
+    }
+    return rc;
+}
+
 static int route(struct relay *r, struct relay_seat *seat, const struct msg_mail *m,
                  struct reader payload, struct buffer *in, struct err *err)
 {
@@ -177,7 +201,8 @@ static int route(struct relay *r, struct relay_seat *seat, const struct msg_mail
     uint16_t to[MAIL_RANKS];
     TRY(check_data(seat, m->to_count, payload, to, err));
     size_t list_bytes = 2 * (size_t)m->to_count, size = payload.size - list_bytes;
-    struct msg_mail out = {.kind = MAIL_DATA, .rank = rank_of(seat), .key = m->key};
+    struct msg_mail out = {
+        .kind = m->kind, .rank = rank_of(seat), .key = m->key, .encoding = m->encoding};
     if (r->held_bytes >= RELAY_HELD_BYTES)
         return no_memory(err);
     struct mail_item *item =
@@ -186,11 +211,16 @@ static int route(struct relay *r, struct relay_seat *seat, const struct msg_mail
         return no_memory(err);
     item->cost_bytes = (uint32_t)mail_cost(size, m->to_count);
     seat->spent_bytes += item->cost_bytes;
+    if (m->kind == MAIL_ADDEND)
+        TRY(add(r, seat, to, m->to_count, &item, err));
+    if (!item)
+        return 0;
     r->held_bytes += item->cost_bytes;
     bool whole = true, from_afar = mail_site_of(&room->is.world, out.rank) != r->site;
     for (unsigned i = 0; i < m->to_count && whole; i++) {
         whole = deliver(r, &room->seat[to[i]], item);
-        r->transit_bytes += from_afar && mail_site_of(&room->is.world, to[i]) != r->site ? size : 0;
+        r->transit_bytes +=
+            from_afar && mail_site_of(&room->is.world, to[i]) != r->site ? item->size : 0;
     }
     release(r, room, item);
     return whole ? 0 : no_memory(err);
@@ -206,6 +236,7 @@ int relay_receive(struct relay *r, struct relay_seat *seat, const struct msg_mai
     if (is_gone(seat))
         return err_set(err, ERR_CORRUPT, "a message after the rank's last one");
     switch (m->kind) {
+    case MAIL_ADDEND:
     case MAIL_DATA: TRY(route(r, seat, m, reader_over(payload.data, payload.size), in, err)); break;
     case MAIL_WATCH: TRY(watch(r, seat, m->rank, err)); break;
     case MAIL_CLOSED: leave(r, seat, SEAT_CLOSED); break;
@@ -330,6 +361,8 @@ static void drop_room(struct relay *r, struct relay_room **at)
         release_up_to(r, room, &room->seat[rank].spool, UINT64_MAX);
         free(room->seat[rank].watchers);
     }
+    r->held_bytes -= room->sums.held_bytes;
+    mail_sums_clear(&room->sums);
     r->seats -= MAX(room->size, ROOM_SEATS_MIN);
     *at = room->next;
     free(room);

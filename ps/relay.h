@@ -1,5 +1,5 @@
-/* Relays messages between the ranks of `parallel: torchrun`, and never reads a body. No I/O and no
- * clock: relay_links.c is its shell.
+/* Relays messages between the ranks of `parallel: torchrun`, and adds up those that are
+ * addends. It reads no other body. No I/O and no clock: relay_links.c is its shell.
  *
  * A room joins the n-th openings of one channel and urgency in one start. It has a seat for each
  * rank, which holds the messages for that rank. `peer` is the shell's name for a connection. */

@@ -23,6 +23,7 @@ static struct mail_item *make(const struct msg_mail *m, size_t size, struct buff
                                .rank = m->rank,
                                .to_count = m->to_count,
                                .kind = m->kind,
+                               .encoding = m->encoding,
                                .key = m->key,
                                .payload = in ? buffer_data(in) : (uint8_t *)(item + 1),
                                .buffer = in ? buffer_hold(in) : NULL};
@@ -119,6 +120,7 @@ bool spool_next(struct spool *s, struct msg_mail *m, const struct mail_item **it
     s->unsent = s->unsent->next;
     s->sent++;
     m->kind = (*item)->kind;
+    m->encoding = (*item)->encoding;
     m->rank = (*item)->rank;
     m->key = (*item)->key;
     m->to_count = (*item)->to_count;

@@ -11,7 +11,8 @@ struct mail_item {
     uint32_t spools;        /* that hold it */
     uint32_t size, cost_bytes;
     uint16_t rank, to_count; /* as in struct msg_mail */
-    uint8_t kind;
+    uint8_t kind, encoding;
+    bool is_sum; /* which the relay has made, so it has taken no credit */
     struct mail_key key;
     uint8_t *payload;
     struct buffer *buffer; /* of the payload; NULL: that lies behind the item */

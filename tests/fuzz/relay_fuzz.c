@@ -21,6 +21,7 @@ static struct msg_mail message_of(struct reader *r)
                              .rank = a / 8 % 4,
                              .to_count = a / 32,
                              .received = b,
+                             .encoding = c % 6,
                              .open = {.world = {c % 4, 2, {0, 1}, {2, 1 + (c >> 2 & 1)}},
                                       .urgent = c & 8,
                                       .again = c & 16,
@@ -33,7 +34,7 @@ static int receive(struct relay *relay, struct relay_seat **seat, uint8_t site, 
     struct msg_mail m = message_of(r);
     if (!*seat)
         return relay_open(relay, (void *)seat, site, &m, seat, &err);
-    size_t size = get_u8(r) % 16;
+    size_t size = get_u8(r) % 64;
     const uint8_t *payload = get_bytes(r, size);
     return payload ? relay_receive(relay, *seat, &m, (struct bytes){payload, size}, NULL, &err) : 0;
 }

@@ -24,6 +24,7 @@ class World:
         self.places = [Place(1, sites, rank, "127.0.0.1", 0) for rank in range(sum(ranks))]
         self.changed, self.boxes, self.closed = threading.Condition(), defaultdict(list), set()
         self.sent_bytes = defaultdict(int)      # to other sites, by site
+        self.dialled = range(len(sites))
         self.bulk_flows = threading.Event()
         self.bulk_flows.set()
 
@@ -87,6 +88,9 @@ class FakeMail:
             self.send(to, b"%s/%d" % (row.key, number),
                       ctypes.string_at(row.address + at, size) if size else b"", urgent)
             meanwhile()
+
+    def is_dialled(self, rank):
+        return self.place.site_of(rank) in self.world.dialled
 
     def take_row(self, sender, row, use, timeout_s):
         name = sender, b"%s/%d" % (row.key, row.done_bytes // BODY_BYTES_MAX)

@@ -36,26 +36,29 @@ STARTS = itertools.count(1)
 
 
 class Run:
-    """Each start has the ranks 0 and 1 at site a, and 2 and 3 at site b."""
+    """Each start has the ranks 0 and 1 at site a, 2 and 3 at site b, and so on."""
 
-    def __init__(self, folder, hub):
+    def __init__(self, folder, hub, names="ab"):
+        self.names = names
         self.folder, self.dir, self.hub, self.processes = folder, folder / "run", hub, []
         self.start, self.posts = next(STARTS), []
 
     def __enter__(self):
         sites = [{"name": name, "via": "join" if self.hub else "local", "ranks": 1, "threads": 1,
-                  "ps_shards": 0 if self.hub else shards} for name, shards in (("a", 1), ("b", 2))]
+                  "ps_shards": 0 if self.hub else shards}
+                 for shards, name in enumerate(self.names, 1)]
         spec = {"viaduct": "v1", "name": "post", "parallel": "script", "export": None,
                 "worker": {"program": str(Path(__file__).with_name("post_worker.py")),
                            "args": [str(self.folder)]},
                 "coordinator": {"listen": "127.0.0.1:0"}, "sites": sites}
         if self.hub:
             door = f"127.0.0.1:{harness.free_ports(1)[0]}"
-            spec.update(sites=[{"name": "hub", "ranks": 0, "door": door}, *sites],
+            spec.update(sites=[{"name": "hub", "ranks": 0, "door": door,
+                                "ps_shards": len(sites) - 1}, *sites],
                         coordinator={"door": "hub"})
         (self.folder / "spec.yaml").write_text(json.dumps(spec))
         self.viaduct("run", self.folder / "spec.yaml", "--dir", self.dir)
-        for site in "ab" if self.hub else "":
+        for site in self.names if self.hub else "":
             token = self.written(f"run/state/tokens/{site}.token")
             self.written("run/state/coordinator.addr")
             self.viaduct("join", "--token", token, "--dir", self.folder / f"join-{site}")
@@ -84,7 +87,7 @@ class Run:
         self.start = next(STARTS)
 
     def place(self, rank):
-        sites = (Site("a", int(self.hub), 2), Site("b", 1 + self.hub, 2))
+        sites = tuple(Site(name, at + self.hub, 2) for at, name in enumerate(self.names))
         servers = self.written(f"{sites[rank // 2].name}.json").read_text()
         return Place(self.start, sites, rank, "", 0, servers)
 

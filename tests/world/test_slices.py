@@ -17,7 +17,7 @@ from viaduct.world.gradients.codec import rounding
 from viaduct.world.group.observers import Treatment
 from viaduct.world.group.operations import collectives
 from viaduct.world.group.sums import node, sections, sliced, slices
-from viaduct.world.group.transport import between
+from viaduct.world.group.transport import all_reduce, between
 from viaduct.world.group.transport.members import Members
 
 
@@ -79,21 +79,36 @@ def test_unequal_sites_get_equal_bits_and_each_tensor_keeps_its_scale(codec, mon
     assert ((values[0] - right) / scales).abs().max() < (1e-5 if codec == "none" else 0.02)
 
 
+@pytest.mark.parametrize(("sites", "dialled"), [(2, 2), (4, 4), (8, 8), (4, 1), (8, 1), (5, 2)])
+def test_the_busiest_site_sends_the_least_that_its_links_allow(sites, dialled, monkeypatch):
+    monkeypatch.undo()
+    given = torch.randn(sites, 1_100_000, generator=torch.Generator().manual_seed(1))
+    tensors = 1 if sites == 2 else (sites - 1) / dialled + (dialled - 1) / dialled
+    for codec, bits, error in ("none", 32, 1e-5), ("bf16", 16, 0.1), ("int4", 4.25, 3):
+        monkeypatch.setattr(collectives.Collectives, "_treatment",
+                            lambda *_, codec=codec: Treatment(rounding(codec)))
+        world, values = World(*[1] * sites), given.clone()
+        world.dialled = range(sites - dialled, sites)
+        in_group(world, lambda group, values=values: group.allreduce(values[group.rank()]).wait())
+        assert (values == values[0]).all() and (values[0] - given.sum(0)).abs().max() < error
+        assert max(world.sent_bytes.values()) < 1.01 * tensors * given.shape[1] * bits / 8
+
+
 def test_three_sites_send_several_sections_before_any_answer(monkeypatch):
-    sent, send = collections.defaultdict(set), between.Between._send
+    sent, send = collections.defaultdict(set), between.Between.send
     early, agree = {}, between.Between.agree
 
     def noted_send(self, *given, **more):
-        sent[self._own].add(self._subject)
+        sent[self.own].add(self._subject)
         send(self, *given, **more)
 
     def noted_agree(self):
-        early.setdefault(self._own, len(sent[self._own]))
+        early.setdefault(self.own, len(sent[self.own]))
         agree(self)
-    monkeypatch.setattr(between.Between, "_send", noted_send)
+    monkeypatch.setattr(between.Between, "send", noted_send)
     monkeypatch.setattr(between.Between, "agree", noted_agree)
-    monkeypatch.setattr(sections, "SECTION_BYTES", 8 * between.PIECE_ELEMS)
-    values = torch.ones(3, 8 * between.PIECE_ELEMS)
+    monkeypatch.setattr(sections, "SECTION_BYTES", 8 * all_reduce.PIECE_ELEMS)
+    values = torch.ones(3, 8 * all_reduce.PIECE_ELEMS)
     in_group(World(1, 1, 1), lambda group: group.allreduce(values[group.rank()]).wait())
     assert list(early.values()) == [sliced.SECTIONS_AT_ONCE] * 3 and (values == 3).all()
 
@@ -139,13 +154,13 @@ def test_no_rank_gets_a_result_of_calls_that_do_not_match(odd_rank):
 
 
 def test_the_error_of_one_slice_reaches_the_whole_site(monkeypatch):
-    all_reduce = between.Between.all_reduce
+    stretches = all_reduce.stretches
 
     def lose():
         raise WorldLost("a server is gone")
-    monkeypatch.setattr(between.Between, "all_reduce", lambda self, *given: [
-        each._replace(finish=lose) if self._members.own in (3, 4) else each
-        for each in all_reduce(self, *given)])
+    monkeypatch.setattr(all_reduce, "stretches", lambda call, *given: [
+        each._replace(finish=lose) if call._members.own in (3, 4) else each
+        for each in stretches(call, *given)])
 
     def rank(group):
         with pytest.raises(WorldLost, match="a server is gone"):

@@ -332,14 +332,16 @@ static void test_golden_access(void **state)
 static void test_golden_mail(void **state)
 {
     (void)state;
-    struct msg_mail m = {MAIL_OPEN, 1,        2, 3, {{4, 1, {5}, {6}}, 7, true, false, 8},
-                         9,         {1, "k"}, 10};
+    struct msg_mail m = {MAIL_OPEN, 1,        2,  3, {{4, 1, {5}, {6}}, 7, true, false, 8},
+                         9,         {1, "k"}, 10, 0};
 #define COMMON "010002000000000000000300000000000000"
     assert_golden(MSG_MAIL, &m, "00" COMMON "0400000000000000010506000701000800000000000000");
     m.kind = MAIL_WELCOME;
     assert_golden(MSG_MAIL, &m, "01" COMMON "09000000");
     m.kind = MAIL_DATA;
     assert_golden(MSG_MAIL, &m, "03" COMMON "016b0a00");
+    m.kind = MAIL_ADDEND, m.encoding = 2;
+    assert_golden(MSG_MAIL, &m, "07" COMMON "02016b0a00");
     m.kind = MAIL_DIED;
     assert_golden(MSG_MAIL, &m, "06" COMMON);
 }

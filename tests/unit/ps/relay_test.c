@@ -1,4 +1,5 @@
 /* The relay's decisions. tests/world/test_post.py has it with real connections. */
+#include "base/encoding.h"
 #include "base/patience.h"
 #include "ps/relay.h"
 #include "tests/unit/unit.h"
@@ -123,6 +124,63 @@ static void a_new_connection_gets_what_the_old_one_lost(void **state)
     assert_int_equal(dial(&c), ERR_ABORTED);
 }
 
+/* Of a sum of the ranks 2, 0 and 1, in that order. */
+static int give(struct rank *r, enum encoding encoding, const void *body, size_t size)
+{
+    const struct msg_mail m = {
+        .kind = MAIL_ADDEND, .received = r->received, .to_count = 3, .encoding = encoding};
+    memcpy(payload, (uint16_t[]){2, 0, 1}, 6);
+    memcpy(payload + 6, body, size);
+    const int rc = relay_receive(&relay, r->seat, &m, (struct bytes){payload, 6 + size}, NULL, &e);
+    memset(payload, 0, 6);
+    return rc;
+}
+
+static void assert_sum(struct rank *r, const void *body, size_t size)
+{
+    struct msg_mail m;
+    const struct mail_item *item;
+    assert_true(relay_next(r->seat, &m, &item) && m.kind == MAIL_DATA && m.rank == 2);
+    assert_int_equal(item->size, size);
+    assert_memory_equal(item->payload, body, size);
+    r->received++;
+}
+
+static void addends_are_added_in_their_listed_order_and_hold_no_credit(void **state)
+{
+    (void)state;
+    enter(&a, 0), enter(&b, 1), enter(&c, 2);
+    assert_int_equal(give(&b, ENCODING_FLOAT32, (float[]){1, 2}, 8), 0);
+    assert_int_equal(give(&a, ENCODING_FLOAT32, (float[]){-1e20f, 3}, 8), 0);
+    assert_int_equal(fetch(&a), 0);
+    assert_int_equal(a.credit_bytes, RELAY_WINDOW_BYTES + mail_cost(8, 3));
+    assert_int_equal(give(&c, ENCODING_FLOAT32, (float[]){1e20f, 4}, 8), 0);
+    for (struct rank **r = (struct rank *[]){&a, &b, &c, NULL}; *r; r++) {
+        assert_sum(*r, (float[]){1, 9}, 8);
+        assert_int_equal(say(*r, MAIL_ACK, 0, 0), 0);
+    }
+    assert_int_equal(relay.held_bytes, 0);
+    assert_int_equal(relay.transit_bytes, 3 * 8);
+    assert_int_equal(give(&a, ENCODING_FLOAT32, (float[]){1}, 4), 0);
+    assert_int_equal(give(&a, ENCODING_FLOAT32, (float[]){1}, 4), ERR_CORRUPT);
+    assert_int_equal(give(&b, ENCODING_BFLOAT16 + 1, "", 0), ERR_CORRUPT);
+}
+
+static void addends_that_do_not_fit_together_give_an_empty_sum(void **state)
+{
+    (void)state;
+    const int32_t right[] = {2, 0x40003f80}; /* a span of 1 and 2, as bfloat16 */
+    const int32_t wrong[][3] = {{1, 0}, {3, 0}, {0, 0}, {-2, 0}, {INT32_MIN, 0}, {2, 0, 2}};
+    enter(&a, 0), enter(&b, 1), enter(&c, 2);
+    for (unsigned i = 0; i <= ARRAY_LEN(wrong); i++) {
+        const bool fits = i == ARRAY_LEN(wrong);
+        assert_int_equal(give(&c, ENCODING_BFLOAT16, right, 8), 0);
+        assert_int_equal(give(&a, ENCODING_BFLOAT16, right, 8), 0);
+        assert_int_equal(give(&b, ENCODING_BFLOAT16, fits ? right : wrong[i], i == 5 ? 12 : 8), 0);
+        assert_sum(&a, (int32_t[]){2, 0x40c04040}, fits ? 8 : 0);
+    }
+}
+
 static void c_talks(uint64_t from_ms, uint64_t until_ms)
 {
     for (uint64_t now_ms = from_ms; now_ms <= until_ms; now_ms += 1000) {
@@ -234,6 +292,8 @@ int main(void)
     const struct CMUnitTest tests[] = {
         TEST(a_large_world_has_small_windows_that_grow_with_use),
         TEST(a_new_connection_gets_what_the_old_one_lost),
+        TEST(addends_are_added_in_their_listed_order_and_hold_no_credit),
+        TEST(addends_that_do_not_fit_together_give_an_empty_sum),
         TEST(a_rank_dies_in_time_while_its_site_is_heard),
         TEST(the_time_of_a_rank_begins_again_after_a_pause_of_its_site),
         TEST(a_pause_spares_neither_the_own_site_nor_an_earlier_start),

@@ -49,6 +49,16 @@ class Mail(Protocol):
                  meanwhile: Callable[[], None]) -> None:
         """Copies a row for these ranks, and calls meanwhile() now and then if that takes long."""
 
+    def is_dialled(self, rank: int) -> bool:
+        """Returns whether other sites can dial the servers of that rank's site."""
+
+    def add(self, ranks: Sequence[int], row: Row, encoding: int, turn: int) -> None:
+        """Copies an addend below BODY_BYTES_MAX for a server, which adds up those of these ranks.
+
+        Each of them then gets the sum as a row of ranks[0]. They are at different sites, of which
+        none is dialled. turn: chooses the server, so all give the same.
+        """
+
     def take_row(self, sender: int, row: Row, use: int, timeout_s: float) -> bool:
         """Uses the messages from row.done_bytes on, and returns whether the last one has come.
 

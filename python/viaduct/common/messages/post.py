@@ -33,6 +33,7 @@ from .relays import Relays, Server
 
 MAIN_CHANNEL = 0        # it gets most connections of a site that has few
 _DONE, _AGAIN, _LOST, _CLOSED, _DIED = range(5)     # enum viaduct_post_result
+_NO_SUM = -1
 _SLICE_MS = 100         # Python runs signal handlers only between two calls
 _THREAD_SLICE_MS = 2000     # in the other threads, of which a parent has a dozen that only wait
 _HEADER_BYTES = 120     # of a message's frame and its first TLS record, without the key
@@ -70,7 +71,8 @@ _POST, _ERROR, _BYTES = c.c_void_p, c.POINTER(library.Error), (c.c_void_p, c.c_u
 _FUNCTIONS: dict[str, Any] = {
     "open": c.CFUNCTYPE(c.c_int, c.POINTER(_Config), c.POINTER(_POST), _ERROR),
     "connect": c.CFUNCTYPE(c.c_int, _POST, c.c_uint32),
-    "send": c.CFUNCTYPE(c.c_int, _POST, c.c_int32, *_BYTES, *_BYTES, *_BYTES, c.c_uint32),
+    "send": c.CFUNCTYPE(c.c_int, _POST, c.c_int32, *_BYTES, *_BYTES, *_BYTES, c.c_int32,
+                        c.c_uint32),
     "take": c.CFUNCTYPE(c.c_int, _POST, c.c_int32, *_BYTES, c.POINTER(_Taken), c.c_uint32),
     "send_row": c.CFUNCTYPE(c.c_int, _POST, *_BYTES, *_BYTES, c.POINTER(Row), c.c_uint32),
     "take_row": c.CFUNCTYPE(c.c_int, _POST, c.c_int32, c.c_int, c.POINTER(Row), c.c_uint32),
@@ -201,7 +203,7 @@ class Post:
         _check_size(size, URGENT_BYTES_MAX if urgent else BODY_BYTES_MAX)
         for lines, ranks, rank_count, crossings in self._ways(tuple(to), urgent):
             self._finish("send", lines[self._relays.first(key, len(lines))], ranks, rank_count,
-                         key, len(key), pointer, size)
+                         key, len(key), pointer, size, _NO_SUM)
             with self._counting:
                 self.sent_bytes += crossings * (_HEADER_BYTES + len(key) + size)
 
@@ -225,6 +227,20 @@ class Post:
             if not is_whole:
                 open_ways.append((way, row.done_bytes))
                 meanwhile()
+
+    def is_dialled(self, rank: int) -> bool:
+        return self._relays.is_dialled(rank)
+
+    def add(self, ranks: Sequence[int], row: Row, encoding: int, turn: int) -> None:
+        """Gives an addend to a server, as Mail describes."""
+        _check_key(row.key, ROW_KEY_BYTES_MAX)
+        _check_size(row.size_bytes, BODY_BYTES_MAX - 1)
+        key = row.key + b"/0"
+        self._finish("send", self._relays.common_line(ranks, turn),
+                     struct.pack(f"<{len(ranks)}H", *ranks), len(ranks), key, len(key),
+                     row.address, row.size_bytes, encoding)
+        with self._counting:
+            self.sent_bytes += _HEADER_BYTES + len(key) + row.size_bytes
 
     def _gone(self, sender: int, result: int) -> WorldLost:
         how = "has ended" if result == _CLOSED else "has died or lost its connection"

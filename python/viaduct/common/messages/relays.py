@@ -62,6 +62,7 @@ class Relays:
         sites = [site.number for site in place.sites]
         self._own = own = sites[place.site]
         self._site_of = [i for i, site in enumerate(place.sites) for _ in range(site.ranks)]
+        self._dialled = {server.site for server in servers if server.public}
         self._firsts = [place.ranks_of(site).start for site in range(len(sites))]
         self._lines_to = [self._add(_between(servers, sites, own, site)) for site in sites]
         self._lines_from = [self._add(_between(servers, sites, site, own)) for site in sites]
@@ -106,6 +107,16 @@ class Relays:
             lines = ([] if urgent else self._bulk_lines(way, rank)) or [way.urgent]
             found.setdefault((HERE,) if rank == self._place.rank else tuple(lines), []).append(rank)
         return found
+
+    def is_dialled(self, rank: int) -> bool:
+        return self._place.sites[self._site_of[rank]].number in self._dialled
+
+    def common_line(self, ranks: Sequence[int], turn: int) -> int:
+        """The line to a server that all these ranks have, if they meet at a third site."""
+        way = self._lines_to[self._site_of[next(r for r in ranks if r != self._place.rank)]]
+        lines = sorted(set.intersection(*({*self._bulk_lines(way, rank)} for rank in ranks)),
+                       key=lambda line: self.lines[line].server.slot)
+        return lines[turn % len(lines)] if lines else way.urgent
 
     def first(self, key: bytes, count: int) -> int:
         """Which of so many lines a message takes. A row goes on with the next ones."""

@@ -3,6 +3,7 @@
 A code is a list of spans: a count of elements (int32, little-endian), and their bytes. Each tensor
 begins a span, or a small gradient would share its scale with a large one. A negative count marks
 plain values: a span that is not finite travels so, because the encoding has only NaN for it.
+ps/mail_sums.c reads and writes such codes too.
 """
 from __future__ import annotations
 
@@ -21,6 +22,7 @@ from .device_codec import Spans
 
 ENCODINGS = {"int8": 1, "int4": 2, "bf16": 4}      # enum encoding
 COUNT_BYTES = 4
+MESSAGE_SPANS_MAX = 1 << 14     # their counts and scales fit into a message, beside a piece as fp32
 
 
 @functools.cache
@@ -44,6 +46,10 @@ class Rounding:
     def __init__(self, name: str, sizes: Iterable[int] = ()) -> None:
         self.name, self._encoding = name, ENCODINGS[name]
         self._ends = list(itertools.accumulate(sizes))
+
+    @property
+    def encoding(self) -> int | None:
+        return self._encoding if len(self._ends) <= MESSAGE_SPANS_MAX else None
 
     def after(self, first: int) -> Rounding:
         rest = Rounding(self.name)

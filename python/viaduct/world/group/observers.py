@@ -18,6 +18,10 @@ class Codec(Protocol):
 
     name: str
 
+    @property
+    def encoding(self) -> int | None:
+        """Returns its number in base/encoding.h, if each code of a piece fits into one message."""
+
     def after(self, first: int) -> Codec:
         """Returns the codec for the elements from `first` on, which it counts from 0."""
 

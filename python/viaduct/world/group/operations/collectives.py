@@ -19,6 +19,7 @@ from ..sums import device_sum, sections, sliced, slices
 from ..sums.reductions import Reduction
 from ..sums.sections import Section
 from ..sums.site_sums import SiteSums, Summed
+from ..transport import all_reduce
 from ..transport.inside import Inside
 from ..transport.members import Members
 from ..transport.parcels import EVERYONE, Parcels, as_bytes, as_type, joined, pack, unpack
@@ -46,7 +47,7 @@ def _all_reduce_at_first(turn: Turn, row: torch.Tensor, how: Reduction,
     if codec and not row.is_cpu:
         device_sum.all_reduce(turn, row, how.combine, codec)
     else:
-        turn.at_first(lambda: turn.between.all_reduce_now(row, how.combine, codec), None)
+        turn.at_first(lambda: all_reduce.at_once(turn.between, row, how.combine, codec), None)
         turn.inside.spread(row)
     return how.after(row)
 

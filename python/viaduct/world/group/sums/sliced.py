@@ -13,6 +13,7 @@ import torch
 from ..observers import Codec
 from ..running.calls import Turn
 from ..running.tensors import copy, flat, host_like, write
+from ..transport import all_reduce
 from ..transport.between import Stretch
 from ..transport.inside import Inside
 from ..transport.members import Members
@@ -123,7 +124,7 @@ class Sliced:
             its_codec = codec.after(lane.begin) if codec else None
             if its_codec and not values.is_cpu:
                 return device_sum.stretches(turn.between, values, how.combine, its_codec)
-            return turn.between.all_reduce(values, how.combine, its_codec)
+            return all_reduce.stretches(turn.between, values, how.combine, its_codec)
         send, finish = _over_lanes(turn, part, plan, own, make)
 
         def receive() -> None:

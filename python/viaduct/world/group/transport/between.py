@@ -13,15 +13,12 @@ import torch
 
 from ....common.messages.mail import ADD_FP32, COPY, URGENT_BYTES_MAX
 from ...step_times import link_clock
-from ..observers import Codec
 from ..timeouts.limits import Limit
 from . import order
 from .inside import Combine, heard, mismatch, spoken
 from .line import Line
 from .parcels import EVERYONE, Parcels, as_type, from_bytes, new_bytes, pack, to_bytes, unpack
 
-PIECE_ELEMS = 3 * 65536     # whole blocks of a codec; as fp32, one message
-STRETCH_ELEMS = 16 * PIECE_ELEMS
 ENCLOSED_BYTES_MAX = 1 << 14        # of data that travels in the description of its call
 PACKED_BYTES_MAX = 1 << 18          # a larger parcel is not copied into one message with others
 APART = EVERYONE, EVERYONE          # this parcel has a flag for each other one that is so large
@@ -48,11 +45,12 @@ def fold(addends: Iterable[torch.Tensor], combine: Combine) -> torch.Tensor:
 
 class Between:
     def __init__(self, line: Line, number: int, call: str, limit_s: float) -> None:
-        self._line, self._number, self._call, self._limit_s = line, number, call, limit_s
+        self._line, self.number, self._call, self._limit_s = line, number, call, limit_s
         self._members = line.members
         self._firsts = [there[0] for there in line.members.by_site]
-        self._sites, self._own = range(len(self._firsts)), line.members.site
-        self._others = line.members.other_sites
+        self.sites, self.own = range(len(self._firsts)), line.members.site
+        self.others = line.members.other_sites
+        self.most_members = max(map(len, line.members.by_site))     # of one site
         self._heard: dict[int, bytearray] = {}      # how the other sites have begun
         self._unsaid = b""      # how this site has begun, while that waits for data to enclose
         self._enclosed: dict[tuple[int, bytes], bytes] = {}     # by site and subject
@@ -66,12 +64,12 @@ class Between:
 
     def enter_section(self, number: int) -> None:
         """Gives the following messages their own subjects, since a small one may pass others."""
-        self._subject = f"{self._number}/{number or ''}"
+        self._subject = f"{self.number}/{number or ''}"
 
     def enter_slice(self, name: str, peers: Sequence[int]) -> None:
         """Exchanges the following data with `peers`, who carry that slice at each site."""
         self.speak()
-        self._subject, self._peers = f"{self._number}/{name}", peers
+        self._subject, self._peers = f"{self.number}/{name}", peers
 
     def begin(self, fault: str, is_small: bool = False, word: str = "") -> None:
         """Tells the other sites which call this site makes.
@@ -93,7 +91,7 @@ class Between:
         """Sends what begin() has held back."""
         if self._unsaid:
             said, self._unsaid = self._unsaid + enclosure, b""
-            self._line.tell([self._firsts[site] for site in self._others], str(self._number), said)
+            self._line.tell([self._firsts[site] for site in self.others], str(self.number), said)
 
     def agree(self) -> None:
         """Waits until the other sites have made the same call, and their files are in order."""
@@ -111,9 +109,9 @@ class Between:
 
     def _compare(self) -> None:
         describe = self._members.describe
-        for site in self._others:
+        for site in self.others:
             if site not in self._heard:
-                _, self._heard[site] = self._line.hear(self._firsts[site], str(self._number),
+                _, self._heard[site] = self._line.hear(self._firsts[site], str(self.number),
                                                        Limit(self._limit_s))
             token, said = order.split(self._heard[site])
             said, _, enclosure = said.partition(b"\0")
@@ -128,7 +126,7 @@ class Between:
         self._agreed = True
         self._look_for_bulk()
 
-    def _expect(self, size_bytes: int) -> None:
+    def expect(self, size_bytes: int) -> None:
         """Notes that at least so much comes from other sites."""
         self._expected_bytes = max(self._expected_bytes, size_bytes)
         self._look_for_bulk()
@@ -140,16 +138,16 @@ class Between:
         """
         if self._expected_bytes <= URGENT_BYTES_MAX or self.intake.is_open or not self._is_first:
             return
-        for site in self._others:
+        for site in self.others:
             if site not in self._heard:
-                if (said := self._line.poll(self._firsts[site], str(self._number))) is None:
+                if (said := self._line.poll(self._firsts[site], str(self.number))) is None:
                     return
                 self._heard[site] = said
         self.intake.note(self._expected_bytes)
 
-    def _send(self, sites: Sequence[int], part: str, row: torch.Tensor, bulk: bool = False) -> None:
+    def send(self, sites: Sequence[int], part: str, row: torch.Tensor, bulk: bool = False) -> None:
         subject = self._subject + part
-        if self._unsaid and sites == self._others and not bulk and row.nbytes <= ENCLOSED_BYTES_MAX:
+        if self._unsaid and sites == self.others and not bulk and row.nbytes <= ENCLOSED_BYTES_MAX:
             self.speak(b"\0%s\0%s" % (subject.encode(), to_bytes(row)))
             return
         self.speak()
@@ -157,159 +155,103 @@ class Between:
         self._line.send([self._peers[site] for site in sites], subject, row, bulk,
                         self._look_for_bulk)
 
-    def _receive(self, site: int, part: str, dtype: torch.dtype = torch.uint8) -> torch.Tensor:
+    def dialled_sites(self) -> list[int]:
+        """Returns the sites whose messages pass no third site."""
+        return [site for site in self.sites if self._line.is_dialled(self._firsts[site])]
+
+    def add(self, part: str, addend: torch.Tensor, encoding: int, turn: int) -> None:
+        """Gives a server this site's addend. The sum arrives as that part from site 0."""
+        self.speak()
+        self._look_for_bulk()
+        self._line.add(self._peers, self._subject + part, addend, encoding, self.number + turn)
+
+    def await_sum(self, part: str) -> None:
+        self.agree()
+        with link_clock.waiting():
+            self._line.await_sum(self._peers, self._subject + part, self._limit_s)
+
+    def receive(self, site: int, part: str, dtype: torch.dtype = torch.uint8) -> torch.Tensor:
         self.agree()
         subject = self._subject + part
         if (data := self._enclosed.pop((site, subject.encode()), None)) is not None:
             return from_bytes(data, dtype)
         with link_clock.waiting():
             return as_type(
-                self._line.receive(self._peers[site], subject, self._limit_s, self._expect), dtype)
+                self._line.receive(self._peers[site], subject, self._limit_s, self.expect), dtype)
 
-    def _fill(self, site: int, part: str, row: torch.Tensor, use: int = COPY) -> None:
+    def fill(self, site: int, part: str, row: torch.Tensor, use: int = COPY) -> None:
         """Receives data that was not enclosed into `row`."""
         self.agree()
         with link_clock.waiting():
             self._line.fill(self._peers[site], self._subject + part, self._limit_s, row, use)
 
-    def _add_up(self, part: str, row: torch.Tensor, combine: Combine) -> torch.Tensor:
+    def add_up(self, part: str, row: torch.Tensor, combine: Combine) -> torch.Tensor:
         """Replaces this site's addend by the sum over the sites."""
         # The first two addends commute. With more sites, only one makes a sum of this size.
-        if (self._own < 2 and row.nbytes > URGENT_BYTES_MAX and row.dtype == torch.float32
+        if (self.own < 2 and row.nbytes > URGENT_BYTES_MAX and row.dtype == torch.float32
                 and combine is torch.Tensor.add_):
-            for site in self._others:
-                self._fill(site, part, row, ADD_FP32)
+            for site in self.others:
+                self.fill(site, part, row, ADD_FP32)
             return row
-        total = fold(self._of_all(part, row), combine)
+        total = fold(self.of_all(part, row), combine)
         return row if total is row else row.copy_(total)
 
-    def _of_all(self, part: str, own: torch.Tensor) -> list[torch.Tensor]:
-        return [own if site == self._own else self._receive(site, part, own.dtype)
-                for site in self._sites]
+    def of_all(self, part: str, own: torch.Tensor) -> list[torch.Tensor]:
+        return [own if site == self.own else self.receive(site, part, own.dtype)
+                for site in self.sites]
 
     def _send_parcels(self, sites: Sequence[int], parcels: Parcels) -> None:
         large = {ends: data for ends, data in parcels.items() if data.numel() > PACKED_BYTES_MAX}
         if large:
             parcels = {**parcels, **dict.fromkeys(large, new_bytes(0)),
                        APART: from_bytes(bytes(ends in large for ends in parcels))}
-        self._send(sites, "m", pack(parcels))
+        self.send(sites, "m", pack(parcels))
         for number, data in enumerate(large.values()):
-            self._send(sites, f"m{number}", data)
+            self.send(sites, f"m{number}", data)
 
     def _receive_parcels(self, site: int) -> Parcels:
-        parcels = unpack(self._receive(site, "m"))
+        parcels = unpack(self.receive(site, "m"))
         flags = to_bytes(parcels.pop(APART)) if APART in parcels else b""
         for number, ends in enumerate(itertools.compress(list(parcels), flags)):
-            self._expect(PACKED_BYTES_MAX)
-            parcels[ends] = self._receive(site, f"m{number}")
+            self.expect(PACKED_BYTES_MAX)
+            parcels[ends] = self.receive(site, f"m{number}")
         return parcels
 
     def move(self, parcels: Parcels, expected_bytes: int) -> Parcels:
         """Returns all parcels for this site. Either all are for EVERYONE, or none is."""
-        self._expect(expected_bytes)
+        self.expect(expected_bytes)
         if all(to == EVERYONE for _, to in parcels):
-            self._send_parcels(self._others, parcels)
+            self._send_parcels(self.others, parcels)
             arrived = dict(parcels)
         else:
-            sorted_out: list[Parcels] = [{} for _ in self._sites]
+            sorted_out: list[Parcels] = [{} for _ in self.sites]
             for ends, data in parcels.items():
                 sorted_out[self._members.site_of[ends[1]]][ends] = data
-            for site in self._others:
+            for site in self.others:
                 self._send_parcels([site], sorted_out[site])
-            arrived = sorted_out[self._own]
-        for site in self._others:
+            arrived = sorted_out[self.own]
+        for site in self.others:
             arrived.update(self._receive_parcels(site))
         return arrived
 
     def reduce_scatter(self, by_site: Sequence[torch.Tensor], combine: Combine) -> torch.Tensor:
-        self._expect(by_site[self._own].nbytes)
-        for site in self._others:
-            self._send([site], "r", by_site[site])
-        return self._add_up("r", by_site[self._own], combine)
+        self.expect(by_site[self.own].nbytes)
+        for site in self.others:
+            self.send([site], "r", by_site[site])
+        return self.add_up("r", by_site[self.own], combine)
 
     def reduce(self, root: int, row: torch.Tensor, combine: Combine) -> Stretch:
         """Returns the stretch that adds up `row` at the site `root`, in place."""
         def finish() -> None:
-            self._add_up("r", row, combine)
-        if root == self._own:
-            return Stretch(row, lambda: self._expect(row.nbytes), finish)
-        return Stretch(row, lambda: self._send([root], "r", row, bulk=True), lambda: None)
+            self.add_up("r", row, combine)
+        if root == self.own:
+            return Stretch(row, lambda: self.expect(row.nbytes), finish)
+        return Stretch(row, lambda: self.send([root], "r", row, bulk=True), lambda: None)
 
     def broadcast(self, root: int, row: torch.Tensor) -> Stretch:
         """Returns the stretch that overwrites `row` with that of the site `root`."""
         def finish() -> None:
-            self._fill(root, "b", row)
-        if root == self._own:
-            return Stretch(row, lambda: self._send(self._others, "b", row, bulk=True), lambda: None)
-        return Stretch(row, lambda: self._expect(row.nbytes), finish)
-
-    def send_addend(self, row: torch.Tensor, first: int, addend: torch.Tensor) -> None:
-        """Sends the other sites this site's addend for the piece of `row` at `first`."""
-        self._expect(row.nbytes)
-        self._send(self._others, f"a{first}", addend, row.nbytes > URGENT_BYTES_MAX)
-
-    def addends(self, first: int, own: torch.Tensor) -> list[torch.Tensor]:
-        return self._of_all(f"a{first}", own)
-
-    def all_reduce(self, row: torch.Tensor, combine: Combine, codec: Codec | None) -> list[Stretch]:
-        """Returns the stretches that add up `row` over the sites, in place.
-
-        The caller sends all stretches, and then finishes all.
-        """
-        if len(self._sites) > 2 and row.nbytes > URGENT_BYTES_MAX and codec is None:
-            return [self._divided(row, combine)]
-
-        def plain(begin: int) -> Stretch:
-            values = row if row.numel() <= STRETCH_ELEMS else row[begin:begin + STRETCH_ELEMS]
-            return Stretch(values, lambda: self.send_addend(row, begin, values),
-                           lambda: self._add_up(f"a{begin}", values, combine))
-        return [self._coded(row, begin, combine, codec) if codec else plain(begin)
-                for begin in range(0, max(row.numel(), 1), STRETCH_ELEMS)]
-
-    def all_reduce_now(self, row: torch.Tensor, combine: Combine, codec: Codec | None) -> None:
-        """Sends and finishes all stretches of all_reduce()."""
-        if codec is None and row.nbytes <= ENCLOSED_BYTES_MAX:
-            self._send(self._others, "a0", row)
-            self._add_up("a0", row, combine)
-            return
-        stretches = self.all_reduce(row, combine, codec)
-        for stretch in stretches:
-            stretch.send()
-        for stretch in stretches:
-            stretch.finish()
-
-    def _coded(self, row: torch.Tensor, begin: int, combine: Combine, codec: Codec) -> Stretch:
-        firsts = range(begin, min(begin + STRETCH_ELEMS, len(row)), PIECE_ELEMS)
-        sent: dict[int, torch.Tensor] = {}
-
-        def send() -> None:
-            for first in firsts:
-                sent[first] = codec.encode(row[first:first + PIECE_ELEMS], first)
-                self.send_addend(row, first, sent[first])
-
-        def finish() -> None:
-            self.agree()
-            for first in firsts:
-                piece, codes = row[first:first + PIECE_ELEMS], self.addends(first, sent.pop(first))
-                piece.copy_(fold((codec.decode(each, piece) for each in codes), combine))
-        return Stretch(row[begin:begin + STRETCH_ELEMS], send, finish)
-
-    def _divided(self, row: torch.Tensor, combine: Combine) -> Stretch:
-        """Lets each site add up some of the pieces, so its bytes hardly grow with the sites."""
-        pieces = row.split(PIECE_ELEMS)
-        owners = [(self._number + index) % len(self._sites) for index in range(len(pieces))]
-        foreign = [index for index, owner in enumerate(owners) if owner != self._own]
-
-        def send() -> None:
-            self._expect(pieces[0].nbytes)
-            for index in foreign:
-                self._send([owners[index]], f"a{index}", pieces[index], bulk=True)
-
-        def finish() -> None:
-            for index, piece in enumerate(pieces):
-                if owners[index] == self._own:
-                    self._add_up(f"a{index}", piece, combine)
-                    self._send(self._others, f"s{index}", piece, bulk=True)
-            for index in foreign:
-                self._fill(owners[index], f"s{index}", pieces[index])
-        return Stretch(row, send, finish)
+            self.fill(root, "b", row)
+        if root == self.own:
+            return Stretch(row, lambda: self.send(self.others, "b", row, bulk=True), lambda: None)
+        return Stretch(row, lambda: self.expect(row.nbytes), finish)

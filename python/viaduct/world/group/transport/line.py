@@ -7,7 +7,7 @@ from typing import Callable
 import torch
 import torch.distributed as dist
 
-from ....common.messages.mail import ANYONE, COPY, MEASURE, URGENT_BYTES_MAX, Mail, Row
+from ....common.messages.mail import ANYONE, COPY, MEASURE, URGENT_BYTES_MAX, Mail, Row, WorldLost
 from ..timeouts.limits import Limit, local_steps
 from .members import Members
 from .parcels import new_bytes
@@ -59,13 +59,13 @@ class Line:
                 return self.members.ranks.index(got[0]), got[1]
             if left_s == 0:
                 break
-        raise self._given_up(sender, limit)
+        raise self._given_up([sender], limit)
 
-    def _given_up(self, sender: int, limit: Limit) -> Exception:
+    def _given_up(self, senders: Sequence[int], limit: Limit) -> Exception:
         if self.aborted:
             return dist.DistBackendError("the process group was closed")
         return Late(f"Timed out after {limit.limit_s:g} s, waiting for "
-                    f"{self.members.describe(sender)}")
+                    f"{' or '.join(map(self.members.describe, senders))}")
 
     def _row(self, subject: str, data: torch.Tensor) -> Row:
         assert data.is_cpu and data.is_contiguous()
@@ -80,6 +80,30 @@ class Line:
         """
         self._mail.send_row([self.members.ranks[member] for member in to], self._row(subject, data),
                             not bulk and data.nbytes <= URGENT_BYTES_MAX, meanwhile)
+
+    def is_dialled(self, member: int) -> bool:
+        return self._mail.is_dialled(self.members.ranks[member])
+
+    def add(self, members: Sequence[int], subject: str, addend: torch.Tensor, encoding: int,
+            turn: int) -> None:
+        """Gives an addend on the host to a server, as Mail.add describes."""
+        self._mail.add([self.members.ranks[member] for member in members],
+                       self._row(subject, addend), encoding, turn)
+
+    def await_sum(self, members: Sequence[int], subject: str, limit_s: float) -> None:
+        """Waits until the sum of these members' addends is there, and raises if one has gone."""
+        ranks, limit = [self.members.ranks[member] for member in members], Limit(limit_s)
+        row, lost = self._row(subject, new_bytes(0)), None
+        while not self._mail.take_row(ranks[0], row, MEASURE, min(limit.left_s(), SLICE_S)):
+            if lost:    # only now, because a sum arrives before the end of a rank that has it
+                raise lost
+            if self.aborted or limit.left_s() == 0:
+                raise self._given_up(members, limit)
+            try:
+                for rank in ranks:
+                    self._mail.take(rank, b"", 0)       # nobody sends this
+            except WorldLost as why:
+                lost = why
 
     def _take(self, sender: int, subject: str, into: torch.Tensor, use: int, limit_s: float,
               progress: Callable[[int], None] = lambda size_bytes: None) -> int:
@@ -100,7 +124,7 @@ class Line:
                 limit = Limit(limit_s)
             elif left_s == 0:
                 break
-        raise self._given_up(sender, limit)
+        raise self._given_up([sender], limit)
 
     def fill(self, sender: int, subject: str, limit_s: float, into: torch.Tensor,
              use: int = COPY) -> torch.Tensor:
