@@ -5,7 +5,7 @@ script. It is one plain process; `baseline` shows that a run gives the same loss
 one thing per run, with the first seed. Its best setting with overlap and int4 is the candidate.
 `seeds`, `four`, `fine-tuning`, `cnn` and `muon` try the candidate on what the tuning never saw.
 `unchanged` compares a DDP program with its port. `proposals` has the longer rounds that
-`viaduct plan --link` may propose. `rounding` tries the codecs of an unchanged program at four sites.
+`viaduct plan --link` may propose. `rounding` tries an unchanged program's codecs at four sites.
 
 The same command continues, also inside a port's run. The machine may be busy with other work.
 After a change of Viaduct's arithmetic, use a new --folder.

@@ -20,7 +20,7 @@ LATER += $(patsubst %,tests/e2e/%.sh,bits codec elsewhere errors export faults f
     snapshots split steps traffic tuned unequal void wan)
 LATER += $(patsubst %,tests/e2e/test_%.py,copies from gpu_safety long_history losses merge pulse \
     screen_words trainer_ends) tests/fake/mutants.py tests/e2e/mpi_world.sh
-LATER += tests/oracle/pytorch_binding.sh tests/e2e/watch.sh
+LATER += tests/oracle/pytorch_binding.sh tests/e2e/watch.sh tests/e2e/test_idle_settings.py
 # CI has Slurm, mpirun, `viaduct join` and the commands in their usual forms. These are rarer forms.
 LATER += $(patsubst %,tests/e2e/%.sh,cluster_and_cloud door nodes schema signals silence) \
     $(patsubst %,tests/e2e/test_%.py,copied_runs doctor early_join init_hub init_machines mpi_hosts \

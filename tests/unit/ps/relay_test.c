@@ -125,7 +125,7 @@ static void a_new_connection_gets_what_the_old_one_lost(void **state)
 }
 
 /* Of a sum of the ranks 2, 0 and 1, in that order. */
-static int give(struct rank *r, enum encoding encoding, const void *body, size_t size)
+static int give(struct rank *r, uint8_t encoding, const void *body, size_t size)
 {
     const struct msg_mail m = {
         .kind = MAIL_ADDEND, .received = r->received, .to_count = 3, .encoding = encoding};

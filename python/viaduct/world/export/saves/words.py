@@ -28,9 +28,9 @@ RECORD = _any_of(_MEASURES + r"|(step|epoch|iter|iteration|update|token|sample|c
                  r"|elapsed|decay|version|confusion|scaler\._?scale")
 _SETTINGS = _any_of(r"(arg|config|cfg|hparam|hyper_?parameter|option|setting|flag)s?")
 # One of these among the names of a file shows that it is a report, or has settings.
-_REPORT = _any_of(_MEASURES + r"|(epoch|step|iter|iteration|reward|timing|seed)s?|betas|f1|auc|r?mse"
-                  r"|mae|bleu|rouge|wer|m?iou|precision|recall|summary|report|progress|runtime"
-                  r"|dropout|batch_size|weight_decay|^params")
+_REPORT = _any_of(_MEASURES + r"|(epoch|step|iter|iteration|reward|timing|seed)s?|betas|f1|auc"
+                  r"|r?mse|mae|bleu|rouge|wer|m?iou|precision|recall|summary|report|progress"
+                  r"|runtime|dropout|batch_size|weight_decay|^params")
 _DATA = (r"(sample|example|input|output|target|label|image|img|prompt|prediction|pred|logit|feature"
          r"|latent|observation|episode|transition|rollout|dataset|loader|dataloader|sampler|cache"
          r"|queue|row)s?|batch(es)?|noise|replay|buffer|memory|data|obs|x|y|z")
