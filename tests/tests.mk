@@ -57,8 +57,8 @@ build/fuzz/obj/%.o: %.c
 	@mkdir -p $(@D)
 	@echo "  CLANG $<"
 	@clang-22 -std=c23 -D_GNU_SOURCE -I. $(FUZZ_FLAGS) -fsanitize=fuzzer-no-link $(PKG_CFLAGS) -MMD -MP -c -o $@ $<
-build/fuzz/obj/all.a: $(FUZZ_SRC:%.c=build/fuzz/obj/%.o)
-	@rm -f $@ && ar rcsD $@ $^
+build/fuzz/obj/all.a: $(FUZZ_SRC:%.c=build/fuzz/obj/%.o) tests/tests.mk
+	@rm -f $@ && ar rcsD $@ $(filter %.o,$^)
 build/fuzz/%: build/fuzz/obj/tests/fuzz/%_fuzz.o build/fuzz/obj/all.a
 	@clang-22 $(FUZZ_FLAGS) -fsanitize=fuzzer -o $@ $^ -lxxhash -lpcre2-8 -lcrypto -lyaml -lz -ljansson -lm -lpthread -Wl,--as-needed $(PKG_LIBS)
 
