@@ -159,7 +159,7 @@ def test_the_package_finds_its_library_beside_the_openssl_of_python(alone):
 print(viaduct.__version__, sorted(v.order(1, 9, 0, 0, 9)))
 print(*{line.split()[-1] for line in open('/proc/self/maps') if '/libssl' in line})""").stdout
     assert "[0, 1, 2, 3, 4, 5, 6, 7, 8]" in printed
-    assert "viaduct.libs/libssl-" in printed and "/libssl.so" in printed
+    assert "viaduct_train.libs/libssl-" in printed and "/libssl.so" in printed
 
 
 def test_pip_installs_from_a_folder(workspace, program):
