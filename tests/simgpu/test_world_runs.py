@@ -122,6 +122,10 @@ def test_all_ranks_carry_the_load(complete):
     complete("slices_job.py", (3, 1))
 
 
+def test_three_sites_divide_a_coded_sum_as_cpus_do(complete):
+    complete("three_sites_job.py", (2, 1, 1))
+
+
 def test_fsdp_goes_on_while_its_sums_cross(complete):
     complete("deferred_job.py", (2, 2))
 
