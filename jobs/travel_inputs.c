@@ -106,7 +106,7 @@ static int add_path(struct walk *w, const char *name, bool is_named)
         return is_named ? refuse(w, name, "is in checkpoint.folder, which all sites share already")
                         : 0;
     if (choice_is_private(c, BASE_WORK, real))
-        return is_named ? refuse(w, name, "stays at home, as a key or a part of worker.local") : 0;
+        return 0;
     if (!choice_may_enter(c, BASE_WORK, name) || strcmp(real, c->registry) == 0)
         return is_named ? refuse(w, name, "belongs to a run, a registry or installed packages") : 0;
     if (!S_ISDIR(st.st_mode) && !S_ISREG(st.st_mode))

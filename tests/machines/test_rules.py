@@ -200,8 +200,8 @@ def test_keys_and_local_paths_stay_whichever_way_leads_there(program, tmp_path, 
     sent = json.loads(plan("data").stdout)["sent_files"]
     assert (sent["large"], sent["configuration"]) == (
         (["data"], []) if is_large else ([], ["data/privately.csv", "data/rows.csv"]))
-    for name in "data/private/a.csv", "data/run.txt":
-        assert f"{name} stays at home" in plan(name).stderr
+    sent = json.loads(plan("data/private/a.csv", "data/run.txt").stdout)["sent_files"]
+    assert sent["large"] == sent["configuration"] == []
 
 
 def test_secrets_in_own_packages_stay(program, tmp_path):
