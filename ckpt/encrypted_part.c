@@ -17,8 +17,8 @@
 #define HELD_BYTES (BLOCK_ELEMS * sizeof(float))
 
 struct place {
-    uint64_t at;          /* of the weights */
-    float *small;         /* malloc */
+    uint64_t at[COLUMNS];
+    float *small;         /* all columns; malloc */
     float *into[COLUMNS]; /* where the scan puts the floats; NULL: nowhere */
 };
 
@@ -110,8 +110,7 @@ static int hashed(struct encrypted_part *e, int (*pass)(struct encrypted_part *,
 static const float *floats_follow(void *arg, uint32_t i, uint32_t column)
 {
     struct encrypted_part *e = arg;
-    if (column == 0)
-        e->place[i].at = e->at;
+    e->place[i].at[column] = e->at;
     e->next = e->place[i].into[column] ? e->place[i].into[column] : e->held;
     return e->next;
 }
@@ -219,21 +218,30 @@ int encrypted_part_fill(struct encrypted_part *e, uint32_t block_count, const ui
     return 0;
 }
 
-int encrypted_part_block(struct encrypted_part *e, uint32_t block, float *out, struct err *err)
+static void keep_small(struct place *place, uint32_t elems, uint32_t columns)
+{
+    place->small = calloc((size_t)columns * elems, sizeof(float));
+    for (uint32_t c = 0; place->small && c < columns; c++)
+        place->into[c] = place->small + ((size_t)c * elems);
+}
+
+int encrypted_part_block(struct encrypted_part *e, uint32_t block, uint32_t column, float *out,
+                         struct err *err)
 {
     const struct block_desc *all = e->m->layout.blocks;
     const struct place *place = place_of(e, block);
+    const size_t size_bytes = all[block].elems * sizeof *out;
     CHECK(place != NULL);
     for (uint32_t i = 0; !e->scanned && i < e->count; i++)
         if (all[e->block[i]].elems <= SMALL_ELEMS && !e->place[i].small)
-            e->place[i].into[0] = e->place[i].small = calloc(all[e->block[i]].elems, sizeof *out);
+            keep_small(&e->place[i], all[e->block[i]].elems, 1 + e->m->meta.slot_count);
     if (!e->scanned)
         TRY(scan(e, err));
     if (e->differs)
-        return read_copy(e, block, 0, out, err);
+        return read_copy(e, block, column, out, err);
     if (!place->small)
-        return crypt_reader_read(e->reader, place->at, out, all[block].elems * sizeof *out, err);
-    memcpy(out, place->small, all[block].elems * sizeof *out);
+        return crypt_reader_read(e->reader, place->at[column], out, size_bytes, err);
+    memcpy(out, place->into[column], size_bytes);
     return 0;
 }
 

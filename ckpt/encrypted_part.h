@@ -11,8 +11,9 @@ int encrypted_part_open(const struct fs *fs, const char *path, const struct ckpt
 /* As ckpt_read_blocks, of the blocks that lie in this part. It takes one pass. */
 int encrypted_part_fill(struct encrypted_part *e, uint32_t block_count, const uint32_t *block,
                         float *const *weights, float *const *slots, struct err *err);
-/* Or the weights of one block at a time, in any order. */
-int encrypted_part_block(struct encrypted_part *e, uint32_t block, float *out, struct err *err);
+/* Or one column of one block at a time, in any order. */
+int encrypted_part_block(struct encrypted_part *e, uint32_t block, uint32_t column, float *out,
+                         struct err *err);
 void encrypted_part_rest(struct encrypted_part *e);  /* as crypt_reader_rest */
 void encrypted_part_close(struct encrypted_part *e); /* NULL is none */
 

@@ -4,6 +4,7 @@
 #include <string.h>
 
 #include "base/base.h"
+#include "ckpt/columns.h"
 #include "ckpt/encrypted_part.h"
 #include "ckpt/files.h"
 #include "ckpt/h5.h"
@@ -14,6 +15,7 @@ struct ckpt_reader {
     struct encrypted_part *encrypted[CKPT_PARTS_MAX];
     struct encrypted_part *awake[2]; /* the last two that were read; the others rest */
     uint32_t held;                   /* 0, or 1 + the block that `floats` has */
+    uint32_t held_column;
     float floats[BLOCK_ELEMS];
 };
 
@@ -45,7 +47,8 @@ int ckpt_reader_open(const char *dir, const struct ckpt_manifest *m, struct ckpt
     return rc;
 }
 
-int ckpt_reader_block(struct ckpt_reader *r, uint32_t block, float *out, struct err *err)
+static int read_block(struct ckpt_reader *r, uint32_t block, uint32_t column, float *out,
+                      struct err *err)
 {
     const struct ckpt_manifest *m = r->manifest;
     struct encrypted_part *e = r->encrypted[m->part_of_block[block]];
@@ -56,29 +59,39 @@ int ckpt_reader_block(struct ckpt_reader *r, uint32_t block, float *out, struct 
         r->awake[0] = e;
     }
     if (e)
-        return encrypted_part_block(e, block, out, err);
-    return h5_part_block(r->file[m->part_of_block[block]], &m->layout, &m->meta, block, 0, out,
+        return encrypted_part_block(e, block, column, out, err);
+    return h5_part_block(r->file[m->part_of_block[block]], &m->layout, &m->meta, block, column, out,
                          err);
 }
 
-static int hold(struct ckpt_reader *r, uint32_t block, struct err *err)
+int ckpt_reader_block(struct ckpt_reader *r, uint32_t block, float *out, struct err *err)
 {
-    if (r->held == block + 1)
+    return read_block(r, block, 0, out, err);
+}
+
+static int hold(struct ckpt_reader *r, uint32_t block, uint32_t column, struct err *err)
+{
+    if (r->held == block + 1 && r->held_column == column)
         return 0;
     r->held = 0;
-    TRY(ckpt_reader_block(r, block, r->floats, err));
+    TRY(read_block(r, block, column, r->floats, err));
     r->held = block + 1;
+    r->held_column = column;
     return 0;
 }
 
-int ckpt_reader_own(struct ckpt_reader *r, uint32_t tensor, uint64_t first, uint64_t count,
-                    void *out, struct err *err)
+/* is_typed: a type that fp32 does not hold is given as its bytes. */
+static int read_elements(struct ckpt_reader *r, uint32_t tensor, uint32_t column, bool is_typed,
+                         uint64_t first, uint64_t count, void *out, struct err *err)
 {
     const struct layout *l = &r->manifest->layout;
     if (tensor >= l->tensor_count)
         return err_set(err, ERR_USAGE, "the checkpoint has no tensor %u", tensor);
     const struct tensor_desc *t = &l->tensors[tensor];
-    uint64_t bytes = ckpt_own_item_bytes(t->type), each = MAX(bytes, 1), all = t->elems / each;
+    if (column > (t->kind == TENSOR_STATE ? 0 : r->manifest->meta.slot_count))
+        return err_set(err, ERR_USAGE, "tensor '%s' has no column %u", t->name, column);
+    uint64_t bytes = is_typed ? ckpt_own_item_bytes(t->type) : 0, each = MAX(bytes, 1),
+             all = t->elems / each;
     if (first > all || count > all - first)
         return err_set(err, ERR_USAGE, "tensor '%s' has %llu elements, not %llu from %llu on",
                        t->name, (unsigned long long)all, (unsigned long long)count,
@@ -86,13 +99,25 @@ int ckpt_reader_own(struct ckpt_reader *r, uint32_t tensor, uint64_t first, uint
     for (uint64_t done = 0, n; done < count * each; done += n) {
         uint64_t at = first * each + done, in = at % BLOCK_ELEMS;
         n = MIN(count * each - done, BLOCK_ELEMS - in);
-        TRY(hold(r, t->first_block + (uint32_t)(at / BLOCK_ELEMS), err));
+        TRY(hold(r, t->first_block + (uint32_t)(at / BLOCK_ELEMS), column, err));
         if (!bytes)
             memcpy((uint8_t *)out + done * sizeof(float), r->floats + in, n * sizeof(float));
         for (uint64_t i = 0; bytes && i < n; i++)
             ((uint8_t *)out)[done + i] = (uint8_t)r->floats[in + i];
     }
     return 0;
+}
+
+int ckpt_reader_own(struct ckpt_reader *r, uint32_t tensor, uint64_t first, uint64_t count,
+                    void *out, struct err *err)
+{
+    return read_elements(r, tensor, 0, true, first, count, out, err);
+}
+
+int ckpt_reader_column(struct ckpt_reader *r, uint32_t tensor, uint32_t column, uint64_t first,
+                       uint64_t count, float *out, struct err *err)
+{
+    return read_elements(r, tensor, column, false, first, count, out, err);
 }
 
 void ckpt_reader_close(struct ckpt_reader *r)

@@ -8,6 +8,7 @@
 
 #include "base/rundir.h"
 #include "ckpt/ckpt.h"
+#include "ckpt/columns.h"
 
 #define SPEC_BYTES_MAX ((size_t)16 << 20)
 
@@ -140,29 +141,40 @@ int viaduct_ckpt_prune(const char *site_dir, uint32_t keep, struct viaduct_error
 }
 
 /* ---- reading ---- */
-static int open_own(struct viaduct_ckpt *c, const char *dir, struct err *err)
+static int read_manifest(struct viaduct_ckpt *c, const char *dir, bool only_own, struct err *err)
 {
     size_t size;
     TRY(ckpt_open(&fs_real, dir, &c->manifest, err));
     snprintf(c->dir, sizeof c->dir, "%s", dir);
-    if (!c->manifest.meta.script_json)
+    if (only_own && !c->manifest.meta.script_json)
         return err_set(err, ERR_CONFLICT, "%s is a checkpoint of a run without `parallel: script`",
                        dir);
     return ckpt_manifest_encode(&c->manifest, &c->text, &size, err);
 }
 
-int viaduct_ckpt_open(const char *dir, struct viaduct_ckpt **out, struct viaduct_error *error)
+static int open_checkpoint(const char *dir, bool only_own, struct viaduct_ckpt **out,
+                           struct viaduct_error *error)
 {
     struct err err = ERR_INIT;
     struct viaduct_ckpt *c = calloc(1, sizeof *c);
     if (!c)
         return answer(err_set(&err, ERR_NO_MEMORY, "no memory to read %s", dir), &err, error);
-    int rc = open_own(c, dir, &err);
+    int rc = read_manifest(c, dir, only_own, &err);
     if (rc < 0)
         viaduct_ckpt_close(c);
     else
         *out = c;
     return answer(rc, &err, error);
+}
+
+int viaduct_ckpt_open(const char *dir, struct viaduct_ckpt **out, struct viaduct_error *error)
+{
+    return open_checkpoint(dir, true, out, error);
+}
+
+int viaduct_ckpt_open_any(const char *dir, struct viaduct_ckpt **out, struct viaduct_error *error)
+{
+    return open_checkpoint(dir, false, out, error);
 }
 
 const char *viaduct_ckpt_manifest(const struct viaduct_ckpt *c)
@@ -184,6 +196,17 @@ int viaduct_ckpt_read(struct viaduct_ckpt *c, uint32_t tensor, uint64_t first, u
     int rc = c->reader ? 0 : ckpt_reader_open(c->dir, &c->manifest, &c->reader, &err);
     if (rc == 0)
         rc = ckpt_reader_own(c->reader, tensor, first, count, out, &err);
+    return answer(rc, &err, error);
+}
+
+int viaduct_ckpt_read_column(struct viaduct_ckpt *c, uint32_t tensor, uint32_t column,
+                             uint64_t first, uint64_t count, float *out,
+                             struct viaduct_error *error)
+{
+    struct err err = ERR_INIT;
+    int rc = c->reader ? 0 : ckpt_reader_open(c->dir, &c->manifest, &c->reader, &err);
+    if (rc == 0)
+        rc = ckpt_reader_column(c->reader, tensor, column, first, count, out, &err);
     return answer(rc, &err, error);
 }
 

@@ -37,6 +37,9 @@ struct viaduct_ckpt;
 /* Reads the manifest, and no other file. */
 VIADUCT_API int viaduct_ckpt_open(const char *dir, struct viaduct_ckpt **out,
                                   struct viaduct_error *error);
+/* The same, also for a checkpoint of a run with lanes. */
+VIADUCT_API int viaduct_ckpt_open_any(const char *dir, struct viaduct_ckpt **out,
+                                      struct viaduct_error *error);
 VIADUCT_API const char *viaduct_ckpt_manifest(const struct viaduct_ckpt *c);
 /* hashes false: only whether all files are there, with their sizes. */
 VIADUCT_API int viaduct_ckpt_verify(const struct viaduct_ckpt *c, bool hashes,
@@ -44,6 +47,10 @@ VIADUCT_API int viaduct_ckpt_verify(const struct viaduct_ckpt *c, bool hashes,
 /* The first call opens all parts. */
 VIADUCT_API int viaduct_ckpt_read(struct viaduct_ckpt *c, uint32_t tensor, uint64_t first,
                                   uint64_t count, void *out, struct viaduct_error *error);
+/* As ckpt_reader_column. */
+VIADUCT_API int viaduct_ckpt_read_column(struct viaduct_ckpt *c, uint32_t tensor, uint32_t column,
+                                         uint64_t first, uint64_t count, float *out,
+                                         struct viaduct_error *error);
 VIADUCT_API void viaduct_ckpt_close(struct viaduct_ckpt *c);
 
 #endif

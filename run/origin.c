@@ -160,12 +160,34 @@ static int check_torchrun(const struct origin *o, const struct job_spec *spec, s
                        : "the checkpoint's spec, not this one,");
 }
 
+/* Up to 0.6.0, the parameter servers could run the optimizer of a PyTorch script. */
+static bool is_of_earlier_interface(const struct origin *o)
+{
+    const struct ckpt_meta *m = &o->manifest.meta;
+    return !m->script_json && m->model_json && strstr(m->model_json, "\"framework\"");
+}
+
+/* Each rank loads the optimizer's state from the run directory (loop/stepping/migration.py). */
+static int check_migration(const struct job_spec *spec, struct err *err)
+{
+    for (unsigned i = 0; i < spec->site_count; i++)
+        if (spec->sites[i].via == VIA_JOIN)
+            return err_set(err, ERR_USAGE,
+                           "--from: site '%s' joins, so it cannot read this checkpoint of the "
+                           "earlier interface. Start without that site, stop the run after its "
+                           "first step, and resume it with all sites",
+                           spec->sites[i].name);
+    return 0;
+}
+
 int origin_open(struct origin *o, const struct job_spec *spec, struct err *err)
 {
     TRY(check_order_of_sites(spec, err));
     TRY(find(o, err));
     TRY(encryption_check_origin(o->dir, &o->manifest, spec, err));
     TRY(check_torchrun(o, spec, err));
+    if (spec->own_loop && is_of_earlier_interface(o))
+        return check_migration(spec, err);
     if (spec->own_loop == (o->manifest.meta.script_json != NULL))
         return check_model(o, spec, err);
     return err_set(err, ERR_USAGE,
@@ -197,7 +219,9 @@ int origin_give_weights(const struct origin *o, const char *run_dir, struct err 
     fprintf(stderr, "viaduct run: a new run from the weights of %s (step %llu); %s\n", name_of(o),
             steps,
             is_of_torchrun(o) ? "the program resumes from that save"
-                              : "its steps, optimizer and schedule begin anew");
+            : is_of_earlier_interface(o) && !o->manifest.meta.merged_json
+                ? "a script with its own loop also takes the step and the optimizer's state"
+                : "its steps, optimizer and schedule begin anew");
     return 0;
 }
 
@@ -307,6 +331,10 @@ int origin_give_checkpoint(const struct origin *o, const struct job_spec *spec, 
 {
     char path[PATH_MAX + 128];
     unsigned site = origin_site(o, spec);
+    if (spec->own_loop && is_of_earlier_interface(o))
+        return err_set(err, ERR_USAGE,
+                       "--from: a checkpoint of the earlier interface goes on in a new run, so "
+                       "leave out --resume");
     snprintf(path, sizeof path, "%s/ckpt/%s/step-%08llu", run_dir, spec->sites[site].name,
              (unsigned long long)o->manifest.meta.step);
     TRY(encryption_record(run_dir, spec, err));

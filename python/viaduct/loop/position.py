@@ -29,6 +29,11 @@ class Position:
         self._in_body = False               # behind the first batch of an epoch, or in a step
         self._gathered: dict[str, list[object]] = {"outside": [], "epoch": []}
         self._calls = {"outside": 0, "epoch": 0}
+        self._first_at: dict[str, int] = {}
+
+    def begin_first_loop_at(self, *, step: int, epoch: int) -> None:
+        """For a new run that continues another one."""
+        self._first_at = {STEPS: step, EPOCHS: epoch}
 
     def reach_goal(self) -> None:
         self.goal = None
@@ -54,6 +59,8 @@ class Position:
             self.at = count
         elif goal:
             self.at = goal["at"]
+        elif self.loop == 1:
+            self.at = self._first_at.get(kind, 0)
         return self.at
 
     def begin(self, at: int) -> None:

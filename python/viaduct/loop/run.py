@@ -153,7 +153,7 @@ class Run:
             self._evaluations = Evaluations(
                 self._site.model, lambda: link.value("viaduct.evaluates", 1, self.step))
         script = Script(self._site.model, prepared.state, self.state, parts.loaders)
-        if self.step:
+        if self.step and self.resumed:
             self._forgotten = Forgotten(script, parts.position, parts.notices.tell)
             self._steps.observe(self._forgotten.boundary)
         if orders := os.environ.get("VIADUCT_REHEARSAL"):

@@ -94,7 +94,9 @@ def _library() -> Any:
         "write_share": [c.c_char_p, c.POINTER(_Config), c.POINTER(_Share)],
         "withdraw": [c.c_char_p], "prune": [c.c_char_p, c.c_uint32],
         "open": [c.c_char_p, c.POINTER(c.c_void_p)], "verify": [c.c_void_p, c.c_bool],
-        "read": [c.c_void_p, c.c_uint32, c.c_uint64, c.c_uint64, c.c_void_p]}
+        "open_any": [c.c_char_p, c.POINTER(c.c_void_p)],
+        "read": [c.c_void_p, c.c_uint32, c.c_uint64, c.c_uint64, c.c_void_p],
+        "read_column": [c.c_void_p, c.c_uint32, c.c_uint32, c.c_uint64, c.c_uint64, c.c_void_p]}
     for name, arguments in fallible.items():
         getattr(loaded, f"viaduct_ckpt_{name}").argtypes = [*arguments, c.POINTER(library.Error)]
     loaded.viaduct_ckpt_manifest.argtypes = loaded.viaduct_ckpt_close.argtypes = [c.c_void_p]
@@ -342,3 +344,27 @@ class Reader:
             if self._handle:
                 _library().viaduct_ckpt_close(self._handle)
             self._handle = c.c_void_p()
+
+
+class FloatReader:
+    """Reads the floats of any checkpoint as they are stored, also those of a run with lanes."""
+
+    def __init__(self, folder: Folder) -> None:
+        self._handle = c.c_void_p()
+        _call("open_any", os.fsencode(folder), c.byref(self._handle))
+        manifest = json.loads(_library().viaduct_ckpt_manifest(self._handle))
+        self.meta: dict[str, Any] = manifest["meta"]
+        self.tensors: list[dict[str, Any]] = manifest["tensors"]
+        self._index = {tensor["name"]: i for i, tensor in enumerate(self.tensors)}
+
+    def verify(self) -> None:
+        _call("verify", self._handle, True)
+
+    def read(self, name: str, column: int, first: int, count: int, address: int) -> None:
+        """Copies floats to the address. column: 0 for the values, 1 + k for optimizer slot k."""
+        with _hdf5:
+            _call("read_column", self._handle, self._index[name], column, first, count, address)
+
+    def close(self) -> None:
+        with _hdf5:
+            _library().viaduct_ckpt_close(self._handle)

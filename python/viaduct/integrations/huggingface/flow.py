@@ -164,6 +164,8 @@ class Flow(transformers.TrainerCallback):
         first = self.has_looped = True
         for self.epoch in world().hooks.epochs(None):
             state, self.taken = trainer.state, 0
+            if first and run.step and not run.resumed:      # from a run of the earlier interface
+                state.global_step = trainer._globalstep_last_logged = run.step
             if world().hooks.epochs_read is not None:
                 if first and progress.epochs != (epochs := trainer.args.num_train_epochs):
                     progress.ended = False

@@ -14,8 +14,7 @@ from ...common.tensors.local_shards import box_of, local, whole
 from ..mesh.site import Site
 from ..state import joined_model
 from ..state.tensor_file import copy_box
-
-SAME_MODEL = "A run with --from needs the model of that checkpoint."
+from .earlier_format import SAME_MODEL, Checkpoint
 
 
 def went_back(generation: int) -> list[int] | None:
@@ -58,15 +57,29 @@ def load_weights(site: Site) -> bool:
     if not (run / "from" / hdf5.MANIFEST).exists():
         raise ValueError(f"this run began with --from, and each start needs {run / 'from'}. "
                          "Copy that checkpoint there again; from.json names it.")
-    if site.rank == 0:
-        hdf5.verify(run / "from")
-    with contextlib.closing(hdf5.Reader(run / "from")) as reader:
-        names = {name for each in site.share(lambda: _fill(site.model, reader)) for name in each}
-        for entry in reader.entries:
-            if not entry.is_buffer and entry.name not in names:
-                raise ValueError(f"the checkpoint has '{entry.name}', which the script's model "
-                                 f"lacks. {SAME_MODEL}")
+    with contextlib.closing(Checkpoint(run / "from")) as saved:
+        if site.rank == 0:
+            saved.verify()
+        if saved.is_earlier:
+            filled = site.share(lambda: saved.fill_model(site.model))
+            stored = saved.parameter_names()
+        else:
+            with contextlib.closing(hdf5.Reader(run / "from")) as reader:
+                filled = site.share(lambda: _fill(site.model, reader))
+                stored = [entry.name for entry in reader.entries if not entry.is_buffer]
+    names = {name for each in filled for name in each}
+    for name in stored:
+        if name not in names:
+            raise ValueError(f"the checkpoint has '{name}', which the script's model lacks. "
+                             f"{SAME_MODEL}")
     return True
+
+
+def of_earlier_interface() -> Path | None:
+    """Returns the folder that load_weights() has read, if it has a state to migrate."""
+    folder = Path(os.environ["VIADUCT_RUN"], "from")
+    with contextlib.closing(Checkpoint(folder)) as saved:
+        return folder if saved.is_earlier and saved.has_state else None
 
 
 def fill(model: torch.nn.Module, folder: Path) -> None:

@@ -281,6 +281,17 @@ class Loader:
         if isinstance(self._book, PORTIONED):
             self._book.portions, self.last_portions = among(found, self._book.readers), found
 
+    def skip(self, fraction: float) -> None:
+        """Leaves out this part of a pass that has just begun. All readers must do so."""
+        book = self._book
+        if isinstance(book, Dealer) and self._first_units:
+            deal = book.deals[-1]
+            each = round(fraction * self._first_units) // len(deal.readers)
+            deal.cut_units([each] * len(deal.readers), deal.readers, deal.batch)
+            deal.share_out(book.portions, book.reader)
+            self.position = each // deal.batch
+            self._feed.drop()
+
     def __iter__(self) -> Iterator[Any]:
         """Begins the next pass, and ends any earlier one.
 

@@ -45,6 +45,7 @@ from ..sync.weights import Weights
 from .batches import Feeds, Peers
 from .learned import Learned
 from .loader_set import LoaderSet
+from .migration import Migration
 from .pace import Pace
 from .resume import Resume, Start
 from .rollback import Rollback
@@ -206,6 +207,12 @@ class Parts:
 
     def _start(self, joined: _Joined) -> Start:
         prepared, outcome, label = self._prepared, joined.outcome, joined.outcome.label
+        if label is None and prepared.has_origin and (folder := origin.of_earlier_interface()):
+            migration = Migration(folder, prepared.site.model, prepared.named,
+                                  position=self.position, loaders=self.loaders,
+                                  outer=self.weights.outer)
+            self._progress.skip_to(migration.step)
+            return migration
         if label is None:
             others = [name for name in prepared.parameters if name.startswith("state/")]
             if prepared.has_origin and others:

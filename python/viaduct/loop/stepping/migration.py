@@ -1,0 +1,72 @@
+"""Continues a run of the earlier interface in a script with its own loop.
+
+That interface, `viaduct.join(model, optimizer, samples)`, existed up to 0.6.0. `viaduct run --from`
+gives its checkpoint to the ported script, and checkpoint/earlier_format.py reads it.
+"""
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Mapping
+from pathlib import Path
+
+import torch
+
+from ...common.local_steps.outer import Outer
+from ...common.tensors.inventory import Inventory
+from ..checkpoint import earlier_schedules
+from ..checkpoint.earlier_format import Checkpoint
+from ..data.loader import Loader
+from ..position import EPOCHS, Position
+from . import schedulers
+from .loader_set import LoaderSet
+from .resume import Start
+
+
+class Migration(Start):
+    """Begins the script's first loop at the saved step. The model has its weights already.
+
+    The run's first seal holds all that this class has loaded. A restart before that seal loads it
+    again.
+    """
+
+    def __init__(self, folder: Path, model: torch.nn.Module, named: Mapping[str, object], *,
+                 position: Position, loaders: LoaderSet, outer: Outer | None) -> None:
+        self._folder, self._model, self._named = folder, model, named
+        self._position, self._loaders, self._outer = position, loaders, outer
+        with contextlib.closing(Checkpoint(folder)) as saved:
+            self.step, self.epoch, self._fraction = saved.step, saved.epoch, saved.fraction
+        self._is_loaded = False
+        position.begin_first_loop_at(step=self.step, epoch=self.epoch)
+
+    def loop_begins(self, count: int | None, at: int) -> None:
+        if self._is_loaded:
+            return
+        self._is_loaded = True
+        inventory = Inventory(self._model, self._named)
+        with contextlib.closing(Checkpoint(self._folder)) as saved:
+            saved.fill_average(inventory)
+            optimizer = saved.optimizer_in(inventory)
+            earlier_schedules.restore(saved.schedule(), optimizer, self._named.values(),
+                                      skipped=saved.last_skipped)
+            saved.fill_optimizer(optimizer, inventory)
+            if self._outer:
+                saved.fill_outer(self._outer, inventory)
+        if not self._fraction:
+            self._end_epoch_of_schedules()
+        if self._position.kind == EPOCHS:
+            for loader in self._loaders:
+                loader.begin_at(self.epoch, {})
+
+    def _end_epoch_of_schedules(self) -> None:
+        """Steps each scheduler that counts epochs, since an epoch's checkpoint came before that."""
+        for each in schedulers.find(self._named.values()):
+            if each.made == self.epoch - 1:
+                each.step_to(self.epoch)
+
+    def arrive(self) -> None:
+        if not self._is_loaded:
+            raise ValueError("--from: a run of the earlier interface can go on only in a loop over "
+                             "run.epochs() or run.steps(), or in a Trainer.")
+        fraction, self._fraction = self._fraction, 0.0
+        if fraction and isinstance(self._loaders.lead, Loader):
+            self._loaders.lead.skip(fraction)
