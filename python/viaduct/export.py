@@ -22,6 +22,7 @@ from typing import Any, Optional
 import torch
 
 from . import frozen, parallel
+from .common.tensors.local_shards import make_plain, unwrap
 from .compress.batches import Batch, Data, Inputs, Outputs, default_inputs, to_cpu, values_of
 from .compress.needs import ExportError, without_nan
 from .compress.pipeline import Pipeline
@@ -30,7 +31,6 @@ from .compress.trial import Trial, is_too_large
 from .errors import describe
 from .optimizer import unwrap as unwrap_optimizer
 from .parts import steps_of_pass
-from .tensors import unwrap
 
 # Released scripts may import these from here.
 from .compress.batches import TARGETS, FirstBatches, forward_names, target_of
@@ -191,7 +191,7 @@ class Work:
         self.run, self.request = run, run.request
         self.metric, self.tokenizer = metric, tokenizer
         self.trained = unwrap(run.model)
-        parallel.make_plain(self.trained)
+        make_plain(self.trained)
         self.model = self.trained if module is None else module
         self.eval = None if eval_data is None else Data(eval_data, run.batch_size, run.collate)
         self.offer: Any = None      # see compress/offered.py

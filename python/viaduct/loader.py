@@ -22,9 +22,9 @@ from torch.utils.data import (BatchSampler, DataLoader, IterableDataset, RandomS
 
 from . import library
 from .errors import OWN_LOOP
+from .loop.data.fetching import WorkerStart
 from .parts import Part, seed_of
 
-PR_SET_PDEATHSIG = 1
 SHUFFLED = ("The run decides the order: each sample is used once per epoch, by one "
             "rank, even after a restart.")
 ALL_PASSES = ("a loop over run.loader(...) goes through all epochs of the run. For one epoch "
@@ -57,32 +57,6 @@ class Batches:
         many = getattr(self.dataset, "__getitems__", None)
         samples = many(indices) if callable(many) else [self.dataset[i] for i in indices]
         return tuple(part), self.collate(samples)
-
-
-class WorkerStart:
-    """First thing in a loader process: it ends with the rank, and not by signals to the run."""
-
-    def __init__(self, then: Optional[Callable[[int], None]]) -> None:
-        # The signal comes at the end of the thread that started the process.
-        self.tied = threading.current_thread() is threading.main_thread()
-        self.then = then
-        self.rank_pid = os.getpid()
-
-    def __call__(self, worker: int) -> None:
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        if os.environ.get("VIADUCT_INCARNATION"):
-            library.load().viaduct_helper_of(self.rank_pid)
-        if self.tied and sys.platform == "linux":
-            ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-        parent = multiprocessing.parent_process()
-        if parent and not parent.is_alive():        # ended before it was asked for its signal
-            os._exit(1)
-        # The script's worker_init_fn and data set expect their own object here, not our wrapper.
-        info: Any = get_worker_info()
-        if hasattr(getattr(info, "dataset", None), "scripts_dataset"):
-            object.__setattr__(info, "dataset", info.dataset.scripts_dataset)
-        if self.then:
-            self.then(worker)
 
 
 def check_dataset(dataset: Any, samples: int) -> None:

@@ -17,15 +17,9 @@ from typing import Any, Dict, List, NamedTuple, Optional, Tuple
 import torch
 
 from . import hosts
+from .loop.mesh.site import LOST
 
 DIMS = ("shard", "tensor")
-# in texts of gloo, which raises plain RuntimeErrors when a link breaks
-LOST = ("gloo/transport", "Connection closed by peer", "Connection reset by peer")
-# the packages that split a model, and where they leave hooks in a module
-SPLITTERS = ("torch.distributed.fsdp", "torch.distributed._composable.fsdp",
-             "torch.distributed.tensor", "torch.distributed._tensor")
-HOOKS = ("_forward_pre_hooks", "_forward_hooks", "_state_dict_pre_hooks",
-         "_load_state_dict_pre_hooks", "_load_state_dict_post_hooks")
 Region = Tuple[Tuple[int, int], ...]
 
 _made: Optional[Any] = None
@@ -195,32 +189,6 @@ def reshard(modules: List[Any]) -> None:
     next forward pass would use them instead of the parts."""
     for module in modules:
         module.reshard()
-
-
-def make_plain(model: torch.nn.Module) -> None:
-    """Undoes fully_shard and parallelize_module in a world of one rank, where each part is whole.
-
-    Neither load_state_dict nor torch.export takes such a model, and PyTorch has no call for this.
-    """
-    sharded = fsdp_modules(model)
-    reshard(sharded)
-    for module in sharded:
-        module.__class__ = type(module).__bases__[-1]       # FSDP's class is (FSDPModule, original)
-    plain: Dict[Any, torch.Tensor] = {}     # tied tensors stay tied
-    for module in model.modules():
-        for hooks in (getattr(module, name) for name in HOOKS):
-            for key, hook in list(hooks.items()):
-                if (getattr(hook, "__module__", None) or "").startswith(SPLITTERS):
-                    del hooks[key]
-        for tensors in module._parameters, module._buffers:
-            for name, t in tensors.items():
-                if not hasattr(t, "placements"):
-                    continue
-                if t not in plain:
-                    plain[t] = local(t).detach()
-                    if tensors is module._parameters:
-                        plain[t] = torch.nn.Parameter(plain[t], t.requires_grad)
-                tensors[name] = plain[t]
 
 
 def local(tensor: torch.Tensor) -> torch.Tensor:

@@ -9,10 +9,9 @@ from typing import Any
 
 import torch
 
-from .. import parallel
 from ..common.native import hdf5
 from ..common.tensors import hashes
-from ..common.tensors.local_shards import is_distributed, reshard, unwrap
+from ..common.tensors.local_shards import is_distributed, make_plain, reshard, unwrap
 from ..compress.batches import default_inputs, to_cpu, values_of
 from ..compress.needs import ExportError
 from ..compress.questions import tokens_at
@@ -178,7 +177,7 @@ def _make_whole(model: torch.nn.Module) -> None:
     reshard(model)
     wholes = {name: p.full_tensor().detach() for name, p in model.named_parameters()
               if is_distributed(p)}
-    parallel.make_plain(model)
+    make_plain(model)
     for name, tensor in wholes.items():
         model.get_parameter(name).data = tensor
 

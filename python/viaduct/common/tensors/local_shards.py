@@ -14,6 +14,11 @@ if TYPE_CHECKING:
 
 # Attributes under which torch.compile, activation checkpointing and FSDP1 keep the module.
 WRAPPED = ("_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped_module")
+# the packages that split a model, and where they leave hooks in a module
+SPLITTERS = ("torch.distributed.fsdp", "torch.distributed._composable.fsdp",
+             "torch.distributed.tensor", "torch.distributed._tensor")
+HOOKS = ("_forward_pre_hooks", "_forward_hooks", "_state_dict_pre_hooks",
+         "_load_state_dict_pre_hooks", "_load_state_dict_post_hooks")
 Span = tuple[int, int]      # first index, count
 
 
@@ -150,3 +155,28 @@ def reshard(model: torch.nn.Module) -> None:
     for module in model.modules():
         if is_a(module, "FSDPModule"):
             cast(Any, module).reshard()
+
+
+def make_plain(model: torch.nn.Module) -> None:
+    """Undoes fully_shard and parallelize_module in a world of one rank, where each part is whole.
+
+    Neither load_state_dict nor torch.export takes such a model, and PyTorch has no call for this.
+    """
+    reshard(model)
+    for module in [each for each in model.modules() if is_a(each, "FSDPModule")]:
+        module.__class__ = type(module).__bases__[-1]       # FSDP's class is (FSDPModule, original)
+    plain: dict[Any, torch.Tensor] = {}     # tied tensors stay tied
+    for module in model.modules():
+        for hooks in (getattr(module, name) for name in HOOKS):
+            for key, hook in list(hooks.items()):
+                if (getattr(hook, "__module__", None) or "").startswith(SPLITTERS):
+                    del hooks[key]
+        for tensors in cast(Any, (module._parameters, module._buffers)):
+            for name, t in tensors.items():
+                if not is_distributed(t):
+                    continue
+                if t not in plain:
+                    plain[t] = local(t).detach()
+                    if tensors is module._parameters:
+                        plain[t] = torch.nn.Parameter(plain[t], t.requires_grad)
+                tensors[name] = plain[t]

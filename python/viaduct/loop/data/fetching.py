@@ -2,18 +2,50 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import hashlib
+import multiprocessing
+import os
 import random
+import signal
 import sys
+import threading
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Callable
 
 import torch
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
-from ...loader import WorkerStart
+from ... import library
 
+PR_SET_PDEATHSIG = 1
 WORKER_OPTIONS = ("timeout", "multiprocessing_context", "prefetch_factor", "persistent_workers")
+
+
+class WorkerStart:
+    """First thing in a loader process: it ends with the rank, and not by signals to the run."""
+
+    def __init__(self, then: Callable[[int], None] | None) -> None:
+        # The signal comes at the end of the thread that started the process.
+        self.tied = threading.current_thread() is threading.main_thread()
+        self.then = then
+        self.rank_pid = os.getpid()
+
+    def __call__(self, worker: int) -> None:
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        if os.environ.get("VIADUCT_INCARNATION"):
+            library.load().viaduct_helper_of(self.rank_pid)
+        if self.tied and sys.platform == "linux":
+            ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+        parent = multiprocessing.parent_process()
+        if parent and not parent.is_alive():        # ended before it was asked for its signal
+            os._exit(1)
+        # The script's worker_init_fn and data set expect their own object here, not our wrapper.
+        info: Any = get_worker_info()
+        if hasattr(getattr(info, "dataset", None), "scripts_dataset"):
+            object.__setattr__(info, "dataset", info.dataset.scripts_dataset)
+        if self.then:
+            self.then(worker)
 
 
 def mixed(*parts: object) -> int:

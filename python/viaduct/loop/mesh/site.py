@@ -16,12 +16,13 @@ import torch
 import torch.distributed as dist
 
 from ...common.tensors.local_shards import reshard
-from ...parallel import LOST
 from . import models
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
 
+# in texts of gloo, which raises plain RuntimeErrors when a link breaks
+LOST = ("gloo/transport", "Connection closed by peer", "Connection reset by peer")
 # Ranks wait here while another site is away. A rank that dies closes its sockets, which ends it.
 WAIT = timedelta(days=365)
 NCCL_WAIT = timedelta(days=24)      # its milliseconds fit into 32 bits

@@ -22,7 +22,7 @@ from ...common.record import comparing, matching
 from ...common.record.format import decode_settings
 from ...common.settings import DataSource
 from ...common.tensors.inventory import Inventory
-from ...common.tensors.local_shards import canonical_name, local, unwrap
+from ...common.tensors.local_shards import canonical_name, local, make_plain, unwrap
 from ...compress import finite
 from ...compress.batches import is_indexed
 from ...compress.needs import outlasts_training
@@ -354,7 +354,7 @@ class OwnWork(files.Work):
         options = run.options
         module = options.get("module")
         for other in others:
-            files.parallel.make_plain(other)
+            make_plain(other)
         super().__init__(run, run.named_eval, options.get("metric"), options.get("inputs"),
                          None if module is None else unwrap(module), options.get("tokenizer"))
         if self.eval is None and self.request["formats"]:
