@@ -105,9 +105,6 @@ int client_misused(const struct viaduct *v, struct viaduct_error *out, const cha
 /* memory.c */
 int client_begin_puts(struct viaduct *v, struct err *err);       /* at the start of a step */
 int client_check_puts(const struct viaduct *v, struct err *err); /* names a missing gradient */
-/* coll_reduce, with a log line about wrong drafts. */
-int client_reduce(struct viaduct *v, const struct lane_totals *totals, struct coll_sums *sums,
-                  struct err *err);
 void client_close_memory(struct viaduct *v); /* after all copies: the group and the streams */
 
 /* times.c: where the step's time goes. The first two in the trainer's thread; the others locked. */

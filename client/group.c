@@ -212,7 +212,6 @@ static int open_transport(struct group *g, struct group_opening how, struct err 
                             .gpu = g->gpu,
                             .encoding = g->is->plan.encoding,
                             .any_order = !g->is->plan.deterministic,
-                            .drafts = g->config.drafts,
                             .reserve_bytes = how.has_worked ? 0 : g->config.device_reserve_bytes,
                             .segment = g->segment,
                             .port = g->port,

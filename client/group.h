@@ -19,7 +19,6 @@ struct group_config {
     const char *transport; /* NULL: as the ranks' hosts ask for */
     const char *device;    /* NULL: the host */
     uint32_t model_ranks, lanes_at_once;
-    bool drafts;
     uint64_t device_reserve_bytes;
 };
 

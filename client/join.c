@@ -41,7 +41,6 @@ static int make_parts(struct viaduct *v, const struct viaduct_config *c, struct 
                                  .device = v->on_gpu ? c->device : NULL,
                                  .model_ranks = c->model_ranks,
                                  .lanes_at_once = c->lanes_at_once,
-                                 .drafts = c->drafts,
                                  .device_reserve_bytes = c->device_reserve_bytes};
     TRY(group_new(&group, &v->group, err));
     struct embedded_config embedded = {.member = v->member,

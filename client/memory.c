@@ -161,27 +161,8 @@ int client_check_puts(const struct viaduct *v, struct err *err)
     return 0;
 }
 
-int client_reduce(struct viaduct *v, const struct lane_totals *totals, struct coll_sums *sums,
-                  struct err *err)
-{
-    struct coll_drafts before = coll_drafts(group_coll(v->group));
-    TRY(coll_reduce(group_coll(v->group), totals, sums, err));
-    struct coll_drafts now = coll_drafts(group_coll(v->group));
-    if (now.repeated_buckets && !before.repeated_buckets)
-        log_info(
-            v->is->log,
-            "gradients changed after the backward pass of step %llu, so the site summed them again",
-            (unsigned long long)v->step.step + 1);
-    if (before.wanted && !now.wanted)
-        log_info(v->is->log,
-                 "gradients keep changing after the backward pass, so sums no longer overlap it");
-    return 0;
-}
-
-enum put_kind { PUT_FINAL, PUT_DRAFT };
-
-static int put(struct viaduct *v, enum put_kind kind, uint32_t lane, struct coll_run part,
-               struct viaduct_memory from, struct err *err)
+static int put(struct viaduct *v, uint32_t lane, struct coll_run part, struct viaduct_memory from,
+               struct err *err)
 {
     const struct layout *l = &v->layout;
     struct memory at;
@@ -202,8 +183,6 @@ static int put(struct viaduct *v, enum put_kind kind, uint32_t lane, struct coll
                            lane, l->tensors[t].name);
     membership_progress(v->member);
     TRY(memory_of_run(v, part, from, &at, err));
-    if (kind == PUT_DRAFT)
-        return coll_draft_lane(group_coll(v->group), lane, part, at, err);
     TRY(coll_put_lane(group_coll(v->group), lane, part, at, err));
     for (uint32_t t = first; v->put && t <= last; t++)
         atomic_store(was_put(v, lane, t), true);
@@ -216,9 +195,7 @@ int viaduct_put_gradient(struct viaduct *v, uint32_t lane, struct viaduct_memory
     struct err err = ERR_INIT;
     if (!v || !v->in_step)
         return client_misused(v, error, "viaduct_put_gradient: call viaduct_next first");
-    return put(v, PUT_FINAL, lane, coll_whole(&v->layout), from, &err) < 0
-               ? client_error(error, &err)
-               : 0;
+    return put(v, lane, coll_whole(&v->layout), from, &err) < 0 ? client_error(error, &err) : 0;
 }
 
 int viaduct_put_tensors(struct viaduct *v, uint32_t lane, uint32_t first, uint32_t count,
@@ -228,26 +205,18 @@ int viaduct_put_tensors(struct viaduct *v, uint32_t lane, uint32_t first, uint32
     struct coll_run part = {0};
     if (!v || !v->in_step)
         return client_misused(v, error, "viaduct_put_tensors: call viaduct_next first");
-    if (part_of(&v->layout, first, count, &part, &err) < 0 ||
-        put(v, PUT_FINAL, lane, part, from, &err) < 0)
+    if (part_of(&v->layout, first, count, &part, &err) < 0 || put(v, lane, part, from, &err) < 0)
         return client_error(error, &err);
     return 0;
 }
 
-int viaduct_draft_tensors(struct viaduct *v, uint32_t lane, uint32_t first, uint32_t count,
-                          struct viaduct_memory from, struct viaduct_error *error)
+int viaduct_draft_tensors(struct viaduct *, uint32_t, uint32_t, uint32_t, struct viaduct_memory,
+                          struct viaduct_error *)
 {
-    struct err err = ERR_INIT;
-    struct coll_run part = {0};
-    if (!v || !v->in_step)
-        return client_misused(v, error, "viaduct_draft_tensors: call viaduct_next first");
-    if (part_of(&v->layout, first, count, &part, &err) < 0 ||
-        put(v, PUT_DRAFT, lane, part, from, &err) < 0)
-        return client_error(error, &err);
     return 0;
 }
 
-bool viaduct_wants_drafts(const struct viaduct *v)
+bool viaduct_wants_drafts(const struct viaduct *)
 {
-    return v && v->in_step && coll_drafts(group_coll(v->group)).wanted;
+    return false;
 }

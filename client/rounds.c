@@ -347,7 +347,7 @@ int viaduct_contribute(struct viaduct *v, const struct viaduct_totals *given,
     int rc = coll_wait_lanes(group_coll(v->group), &err);
     times_add(v, TIME_COMPUTE);
     if (rc == 0)
-        rc = client_reduce(v, t, &sums, &err);
+        rc = coll_reduce(group_coll(v->group), t, &sums, &err);
     times_add(v, TIME_INSIDE);
     if (rc == 0 && settings_check_gang(v, &sums, &err) < 0)
         return give_up(v, &err, error);

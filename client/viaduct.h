@@ -137,8 +137,7 @@ struct viaduct_config {
      * (for a loss scaler), instead of ending the job. */
     bool skip_nonfinite;
     bool momentum; /* SGD keeps a slot for it */
-    /* With `device`: keep GPU memory for viaduct_draft_tensors, about one more gradient. */
-    bool drafts;
+    bool drafts;   /* has no effect */
     /* The spec's `parallel`: so many ranks that follow each other hold one model together. They get
      * the same lanes, and each writes its own part of the tensors into a lane's gradient, the same
      * part in every lane; the totals of the first of them count. 0 and 1: each rank has the whole
@@ -269,15 +268,11 @@ VIADUCT_API int viaduct_fetch_tensors(struct viaduct *v, uint32_t first, uint32_
 VIADUCT_API int viaduct_put_tensors(struct viaduct *v, uint32_t lane, uint32_t first,
                                     uint32_t count, struct viaduct_memory from,
                                     struct viaduct_error *error);
-/* For a program that cannot know during its backward pass whether a gradient is final. A draft is
- * summed and copied like a put. The put must still follow, from the same GPU, and only its values
- * count: the library compares all bits, and sums again where any rank's draft differed. Only a
- * tensor's first draft is used, and only from the memory of viaduct_config.device. Any thread. */
+/* Does nothing. To let sums overlap the backward pass, put each tensor as soon as it is final. */
 VIADUCT_API int viaduct_draft_tensors(struct viaduct *v, uint32_t lane, uint32_t first,
                                       uint32_t count, struct viaduct_memory from,
                                       struct viaduct_error *error);
-/* False: this step ignores drafts. Some rank of the site has not set viaduct_config.drafts, they
- * would save no time, or they were mostly wrong in several steps. */
+/* Returns false. */
 VIADUCT_API bool viaduct_wants_drafts(const struct viaduct *v);
 /* Of the present step: seconds that the trainer stood still for want of data, over its threads the
  * longest; without it that time counts as computing. */

@@ -97,7 +97,6 @@ struct coll_config {
     struct coll_gpu *gpu;
     enum encoding encoding; /* nccl: of parameters in coll_staged_block */
     bool any_order;         /* nccl: NCCL may add, so the bits depend on the ranks */
-    bool drafts;            /* nccl: keep memory for coll_draft_lane, if all ranks ask for it */
     uint64_t reserve_bytes; /* nccl: GPU memory that must stay free */
     /* shm, tcp: ranks notice and name a dead rank of their own host, without coll_abort_segment */
     bool watch_ranks;
@@ -114,7 +113,7 @@ struct coll_config {
      * rank has a whole model and lanes of its own. */
     unsigned model_ranks;
     /* With model_ranks: NULL, or this rank's placed parts; kept by the caller. Puts and gets then
-     * take whole tensors, laid out as in the part arena. nccl needs them, and takes no drafts. */
+     * take whole tensors, laid out as in the part arena. nccl needs them. */
     const struct tensor_part *parts;
     /* may be empty: then rounds carry no lanes, weights still move */
     struct lane_range gang;
@@ -180,16 +179,6 @@ struct coll_run coll_in_parts(const struct layout *l, const struct tensor_part *
 int coll_put_lane(struct coll *c, unsigned lane, struct coll_run part, struct memory from,
                   struct err *err);
 int coll_get_weights(struct coll *c, struct coll_run part, struct memory to, struct err *err);
-/* A guess of what coll_put_lane will put, so that the sums can begin. That put must still follow,
- * from the same GPU. coll_reduce sums the buckets again where any rank has guessed wrong. A draft
- * is ignored unless it is wanted, on the rank's GPU, and the first for its lane and block. */
-int coll_draft_lane(struct coll *c, unsigned lane, struct coll_run part, struct memory from,
-                    struct err *err);
-struct coll_drafts {           /* the same on all ranks; only coll_reduce changes it */
-    bool wanted;               /* false also after several rounds with mostly wrong drafts */
-    uint64_t repeated_buckets; /* since coll_open */
-};
-struct coll_drafts coll_drafts(const struct coll *c);
 /* Waits for the copies of all puts. Call it before coll_reduce, and before their streams close. */
 int coll_wait_lanes(struct coll *c, struct err *err);
 void coll_owned_blocks(const struct coll *c, uint32_t *first, uint32_t *count);

@@ -334,28 +334,20 @@ static int transfer(struct coll_gpu *g, struct coll *control, const struct comm_
     return compare_states(g, control, &p, until_ms, timeout_ms, intact, err);
 }
 
-int gpu_transfer_drafts(struct coll_gpu *g, struct coll *control, const struct comm_move *move,
-                        unsigned count, bool *intact, struct err *err)
+int gpu_transfer(struct coll_gpu *g, struct coll *control, const struct comm_move *move,
+                 unsigned count, struct err *err)
 {
-    *intact = true;
+    bool intact = true;
     if (control->cfg.ranks == 1)
         return 0;
     if (!g->first_transfer_ms)
         g->first_transfer_ms = clock_now_ms();
     uint64_t timeout_ms = g->timeout_ms + g->transfer_bytes / SLOWEST_BYTES_PER_MS;
-    int rc = transfer(g, control, move, count, timeout_ms, intact, err);
+    int rc = transfer(g, control, move, count, timeout_ms, &intact, err);
     if (rc < 0)
         begin_abort(g); /* now: the trainer may wait for the whole GPU */
-    return rc;
-}
-
-int gpu_transfer(struct coll_gpu *g, struct coll *control, const struct comm_move *move,
-                 unsigned count, struct err *err)
-{
-    bool intact;
-    TRY(gpu_transfer_drafts(g, control, move, count, &intact, err));
-    if (intact)
-        return 0;
+    if (rc < 0 || intact)
+        return rc;
     err_set(err, ERR_ABORTED, WRONG_DATA);
     return gpu_wrong_data(g, control, err);
 }

@@ -64,9 +64,6 @@ int gpu_vote(struct coll *host, uint64_t value, uint64_t *all, struct err *why, 
  * and names the rank that caused it. Either all moves are sends and receives, or none is. */
 int gpu_transfer(struct coll_gpu *g, struct coll *control, const struct comm_move *move,
                  unsigned count, struct err *err);
-/* For data that may change while it is sent. Checksums that differ only clear *intact. */
-int gpu_transfer_drafts(struct coll_gpu *g, struct coll *control, const struct comm_move *move,
-                        unsigned count, bool *intact, struct err *err);
 #define WRONG_DATA "NCCL delivered other data than the GPUs had sent"
 /* Adds the remedy to `err`, ends the gang, and keeps the next one from NCCL. */
 int gpu_wrong_data(struct coll_gpu *g, struct coll *control, struct err *err);

@@ -96,73 +96,48 @@ static int copy_in(struct nccl *n, float *arena, struct handle vacant, struct co
                    : stream_after(n->gpu->stream[STREAM_LANES], copied, err);
 }
 
-/* Locked. */
-static bool has_draft(const struct nccl *n, unsigned lane, uint32_t block)
-{
-    return n->drafts.any && n->drafts.lanes[block] >> lane & 1;
-}
-
 /* A bucket may be on its way before its frozen blocks are put, and must not change then. */
 static bool is_skipped(const struct nccl *n, uint32_t block)
 {
     return !n->c->cfg.parts && layout_block_frozen(n->c->cfg.layout, block);
 }
 
-/* Takes the first blocks of *part: those that are all skipped, all have a draft, or all have none.
- * Shortens *part to these blocks. */
+/* Takes the first blocks of *part: those that are all skipped, or all not. Shortens *part to these
+ * blocks. */
 static int take_alike(struct nccl *n, unsigned lane, struct coll_run *part, struct memory from,
-                      bool is_draft, struct err *err)
+                      struct err *err)
 {
     uint32_t first = part->first_block, end = first + 1;
     struct handle vacant = {0};
     float *arena = NULL;
     pthread_mutex_lock(&n->lock);
     int rc = take_arena(n, lane, &arena, &vacant, err);
-    bool drafted = has_draft(n, lane, first), skipped = is_skipped(n, first);
-    while (end < first + part->block_count && has_draft(n, lane, end) == drafted &&
-           is_skipped(n, end) == skipped)
-        end++;
     pthread_mutex_unlock(&n->lock);
+    bool skipped = is_skipped(n, first);
+    while (end < first + part->block_count && is_skipped(n, end) == skipped)
+        end++;
     *part = coll_blocks(n->c->cfg.layout, first, end);
-    if (rc < 0 || skipped || (drafted && is_draft))
+    if (rc < 0 || skipped)
         return rc;
-    TRY(drafted ? nccl_amend(n, arena, *part, from, err)
-                : copy_in(n, arena, vacant, *part, from, err));
+    TRY(copy_in(n, arena, vacant, *part, from, err));
     pthread_mutex_lock(&n->lock);
-    n->drafts.any |= is_draft;
-    for (uint32_t b = first; b < end && (drafted || is_draft); b++)
-        n->drafts.lanes[b] ^= 1ull << lane;
-    rc = drafted ? 0 : count_put(n, node_of(n, lane), *part, err);
+    rc = count_put(n, node_of(n, lane), *part, err);
     pthread_mutex_unlock(&n->lock);
     return rc;
-}
-
-static int take_blocks(struct coll *c, unsigned lane, struct coll_run part, struct memory from,
-                       bool is_draft, struct err *err)
-{
-    float *source = from.pointer;
-    for (uint32_t b = part.first_block, end = b + part.block_count; b < end;) {
-        struct coll_run piece = coll_blocks(c->cfg.layout, b, end);
-        from.pointer = source + (piece.first_offset - part.first_offset);
-        TRY(take_alike(c->state, lane, &piece, from, is_draft, err));
-        b += piece.block_count;
-    }
-    return 0;
 }
 
 /* A put succeeds after the end of the gang, as with the other transports. The reduce reports it. */
 static int nccl_put(struct coll *c, unsigned lane, struct coll_run part, struct memory from,
                     struct err *err)
 {
-    return take_blocks(c, lane, part, from, false, err);
-}
-
-int coll_draft_lane(struct coll *c, unsigned lane, struct coll_run part, struct memory from,
-                    struct err *err)
-{
-    if (!coll_drafts(c).wanted || !nccl_on_own_gpu(c->state, from))
-        return 0;
-    return take_blocks(c, lane, part, from, true, err);
+    float *source = from.pointer;
+    for (uint32_t b = part.first_block, end = b + part.block_count; b < end;) {
+        struct coll_run piece = coll_blocks(c->cfg.layout, b, end);
+        from.pointer = source + (piece.first_offset - part.first_offset);
+        TRY(take_alike(c->state, lane, &piece, from, err));
+        b += piece.block_count;
+    }
+    return 0;
 }
 
 static void nccl_lane_done(struct coll *c, unsigned lane)
@@ -208,7 +183,7 @@ static int nccl_reduce(struct coll *c, const struct lane_totals *totals, struct 
     int rc = finish_round(n, err);
     pthread_mutex_unlock(&n->lock);
     TRY(rc);
-    if ((c->cfg.parts ? nccl_sum_split : nccl_correct_drafts)(n, err) < 0)
+    if (c->cfg.parts && nccl_sum_split(n, err) < 0)
         return coll_fail(n->control, err);
     TRY(coll_reduce(n->control, totals, &unused, err));
     memcpy(c->totals, n->control->totals, sizeof c->totals);

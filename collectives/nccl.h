@@ -26,11 +26,8 @@ struct node_sum {
     /* The terms are the maximal nodes of all ranks, in lane order. None if NCCL adds. */
     unsigned terms;
     struct lane_range term[LANES_MAX];
-    uint8_t term_rank[LANES_MAX]; /* of a split model, its first rank */
-    float *received[LANES_MAX];   /* on the device: the own blocks of other ranks' terms */
-    /* On the device, with drafts: the sum of an own term, if it would overwrite a lane's arena.
-     * Where NCCL adds, all own lanes are term 0. */
-    float *spare[LANES_MAX];
+    uint8_t term_rank[LANES_MAX];  /* of a split model, its first rank */
+    float *received[LANES_MAX];    /* on the device: the own blocks of other ranks' terms */
     float *sum;                    /* on the device: the own blocks; in a term, unless split */
     uint8_t *encoded;              /* on the device, with a codec */
     uint8_t *staged;               /* pinned: the own blocks of the sum */
@@ -42,18 +39,6 @@ struct node_sum {
         uint64_t buckets;
         struct handle puts;
     } complete[BUCKETS]; /* in the order of STREAM_LANES */
-};
-
-struct drafts {
-    bool allowed;                              /* by all ranks */
-    struct kernel_block *table, *device_table; /* all blocks of the arena; the first is pinned */
-    uint32_t *differs, *device_differs;        /* by block: a put has changed a draft */
-    unsigned wasted_rounds;
-    uint64_t repeated_buckets;
-    uint64_t suspect_buckets; /* in this round: they arrived with another checksum */
-    /* Under the lock during a round. */
-    uint64_t *lanes; /* by block: the lanes whose draft awaits its put */
-    bool any;
 };
 
 struct split {
@@ -83,7 +68,6 @@ struct nccl { /* the state of struct coll */
     struct comm_move move[MOVES_MAX];
     unsigned moves;
     bool sums_stay; /* on the device; set between rounds */
-    struct drafts drafts;
     struct split split;
 
     uint64_t arena_elems;                /* of `weights`, and of a lane's arena */
@@ -107,10 +91,8 @@ int nccl_open(struct coll *c, struct err *err);
 void nccl_close(struct coll *c);
 arenas_add_fn nccl_add_lanes;
 void *nccl_sum_rounds(void *nccl);
-/* Sums and stages complete buckets. All ranks call it right after an exchange of `control`.
- * drafted: a put may change them meanwhile. */
-int nccl_sum_batch(struct nccl *n, struct node_sum *s, uint64_t batch, bool drafted,
-                   struct err *err);
+/* Sums and stages complete buckets. All ranks call it right after an exchange of `control`. */
+int nccl_sum_batch(struct nccl *n, struct node_sum *s, uint64_t batch, struct err *err);
 /* The arenas of a node whose lanes have all begun. */
 void nccl_own_terms(struct nccl *n, const struct node_sum *s, struct terms *out);
 /* Adds this rank's arenas of term t, in the elements of `run`. *arena holds the result. */
@@ -130,15 +112,5 @@ int nccl_plan_split(struct nccl *n, struct err *err); /* before memory is laid o
 void nccl_free_split(struct nccl *n);
 int nccl_sum_split(struct nccl *n, struct err *err); /* after the last put */
 int nccl_gather_split(struct nccl *n, struct err *err);
-
-/* ---- nccl_drafts.c ---- */
-int nccl_agree_on_drafts(struct nccl *n, struct err *err); /* before memory is laid out */
-int nccl_prepare_drafts(struct nccl *n, struct err *err);  /* after that, on STREAM_FROM_HOST */
-bool nccl_on_own_gpu(const struct nccl *n, struct memory m);
-/* The put of drafted blocks. */
-int nccl_amend(struct nccl *n, float *arena, struct coll_run part, struct memory from,
-               struct err *err);
-/* All ranks call it after their thread has finished the round. */
-int nccl_correct_drafts(struct nccl *n, struct err *err);
 
 #endif

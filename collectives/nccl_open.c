@@ -104,23 +104,6 @@ static void *carve(struct carving *from, size_t size_bytes)
     return piece;
 }
 
-static void carve_drafts(struct nccl *n, struct carving *device, struct carving *host)
-{
-    struct drafts *d = &n->drafts;
-    size_t blocks = n->c->cfg.layout->block_count, flat_bytes = arena_bytes(n);
-    d->table = carve(host, blocks * sizeof *d->table);
-    d->differs = carve(host, blocks * sizeof *d->differs);
-    d->device_table = carve(device, blocks * sizeof *d->table);
-    d->device_differs = carve(device, blocks * sizeof *d->differs);
-    for (struct node_sum *s = n->node; s < n->node + n->c->node_count; s++) {
-        if (!s->terms)
-            s->spare[0] = carve(device, flat_bytes);
-        for (unsigned t = 0; t < s->terms; t++)
-            if (s->term_rank[t] == n->c->cfg.rank && s->term[t].hi - s->term[t].lo > 1)
-                s->spare[t] = carve(device, flat_bytes);
-    }
-}
-
 static void carve_split(struct nccl *n, struct carving *device)
 {
     struct split *split = &n->split;
@@ -147,8 +130,6 @@ static void carve_sums(struct nccl *n, struct carving *device, struct carving *h
         s->encoded = c->cfg.encoding ? carve(device, staged_bytes) : NULL;
         s->staged = carve(host, staged_bytes);
     }
-    if (n->drafts.allowed)
-        carve_drafts(n, device, host);
     if (c->cfg.parts)
         carve_split(n, device);
 }
@@ -192,7 +173,6 @@ static int allocate(struct nccl *n, struct err *err)
     n->own_weights = g->pool[POOL_HOST_WEIGHTS].memory;
     carve_sums(n, &(struct carving){.memory = g->pool[POOL_SUMS].memory},
                &(struct carving){.memory = g->pool[POOL_HOST_SUMS].memory});
-    TRY(nccl_prepare_drafts(n, err));
     if (split)
         TRY(stream_copy(g->stream[STREAM_FROM_HOST], n->split.device_piece, SPACE_DEVICE,
                         n->split.plan.piece, SPACE_HOST,
@@ -221,12 +201,12 @@ static int allocate_together(struct nccl *n, struct err *err)
     return *err = why, err->code;
 }
 
-static int agree(struct nccl *n, struct err *err)
+static int drain_streams(struct nccl *n, struct err *err)
 {
     /* Copies for the previous lanes may still use the pools. */
     for (unsigned s = 0; s < STREAMS; s++)
         TRY(nccl_drain(n->gpu->stream[s], err));
-    return nccl_agree_on_drafts(n, err);
+    return 0;
 }
 
 int nccl_open(struct coll *c, struct err *err)
@@ -256,7 +236,7 @@ int nccl_open(struct coll *c, struct err *err)
     place_blocks(n);
     TRY(coll_runs(&c->cfg, n->run, err));
     TRY(open_control(n, err));
-    if (agree(n, err) < 0)
+    if (drain_streams(n, err) < 0)
         return coll_fail(n->control, err);
     TRY(allocate_together(n, err));
     if (c->cfg.parts)
@@ -290,7 +270,6 @@ void nccl_close(struct coll *c)
     pthread_mutex_destroy(&n->lock);
     nccl_free_split(n);
     free(n->bucket_of);
-    free(n->drafts.lanes);
     free(n->block);
     free(n->in_flight);
     free(n);

@@ -42,8 +42,6 @@ static struct lane_range lanes_of(const struct node_sum *s, unsigned t)
 static float *arena_of(const struct node_sum *s, const struct terms *own, unsigned t)
 {
     unsigned i = 0;
-    if (s->spare[t])
-        return s->spare[t];
     while (own->node[i].lo < lanes_of(s, t).lo)
         i++;
     return (float *)(uintptr_t)own->at[i];
@@ -65,7 +63,7 @@ int nccl_add_own(struct nccl *n, const struct node_sum *s, const struct terms *o
         node[count] = s->terms ? own->node[i] : (struct lane_range){count, (uint16_t)(count + 1)};
         at[count++] = own->at[i] + run.first_offset;
     }
-    if (count < 2 && !s->spare[t])
+    if (count < 2)
         return 0;
     return stream_lane_sum(n->gpu->stream[STREAM_WORK], s->terms ? n->c->cfg.lanes : count,
                            s->terms ? total : (struct lane_range){0, count}, node, at, count, sum,
@@ -130,7 +128,7 @@ static float *term_at(const struct nccl *n, const struct node_sum *s, const stru
     return s->received[t] ? s->received[t] : arena_of(s, own, t) + n->c->first_offset;
 }
 
-/* The node's sum replaces this term. A received one can be received again after a wrong draft. */
+/* The node's sum replaces this term. */
 static unsigned term_of_sum(const struct node_sum *s)
 {
     for (unsigned t = 0; t < s->terms; t++)
@@ -184,18 +182,14 @@ void nccl_own_terms(struct nccl *n, const struct node_sum *s, struct terms *out)
     terms_add(out, held, s->arenas.count, s->arenas.memory, s->arenas.stride);
 }
 
-int nccl_sum_batch(struct nccl *n, struct node_sum *s, uint64_t batch, bool drafted,
-                   struct err *err)
+int nccl_sum_batch(struct nccl *n, struct node_sum *s, uint64_t batch, struct err *err)
 {
     struct terms own;
-    bool intact = true;
     nccl_own_terms(n, s, &own);
     n->moves = 0;
     for (uint64_t left = batch; left;)
         TRY(scatter(n, s, &own, nccl_take_run(n, &left), err));
-    TRY(drafted ? gpu_transfer_drafts(n->gpu, n->control, n->move, n->moves, &intact, err)
-                : gpu_transfer(n->gpu, n->control, n->move, n->moves, err));
-    n->drafts.suspect_buckets |= intact ? 0 : batch;
+    TRY(gpu_transfer(n->gpu, n->control, n->move, n->moves, err));
     for (uint64_t left = batch; left;)
         TRY(complete_sum(n, s, &own, nccl_take_run(n, &left), err));
     return 0;
@@ -238,7 +232,7 @@ static int sum_node(struct nccl *n, struct node_sum *s, struct err *err)
         for (unsigned r = 0; r < n->c->cfg.ranks; r++)
             batch &= all[r];
         if (batch)
-            TRY(nccl_sum_batch(n, s, batch, coll_drafts(n->c).wanted, err));
+            TRY(nccl_sum_batch(n, s, batch, err));
     }
     return 0;
 }

@@ -6,7 +6,6 @@
  * GPU(id, name): the kernel runs on GPUs only. */
 #define DEVICE_KERNELS(TWIN, GPU)                \
     TWIN(KERNEL_LANE_SUM, path_lane_sum)         \
-    TWIN(KERNEL_AMEND, path_amend)               \
     TWIN(KERNEL_PIECES, path_pieces)             \
     TWIN(KERNEL_SQUARE_SUMS, path_square_sums)   \
     TWIN(KERNEL_OPTIMIZE, path_optimize)         \

@@ -90,33 +90,6 @@ int stream_lane_sum(struct stream *s, unsigned lanes, struct lane_range total,
     return launch(s, KERNEL_LANE_SUM, blocks, pointer, 1 + count, &p, sizeof p, out, err);
 }
 
-/* ---- drafts ---- */
-void path_amend_twin(void *const *pointer, const void *params)
-{
-    const struct table_params *p = params;
-    const struct kernel_block *b = pointer[0];
-    uint32_t *differs = pointer[3];
-    for (uint32_t i = 0; i < p->count; i++) {
-        const float *from = (const float *)pointer[1] + (b[i].offset - b[0].offset);
-        float *to = (float *)pointer[2] + b[i].offset;
-        if (memcmp(to, from, b[i].elems * sizeof *to) == 0)
-            continue;
-        memcpy(to, from, b[i].elems * sizeof *to);
-        differs[i] = 1;
-    }
-}
-
-int stream_amend(struct stream *s, const struct kernel_block *blocks, uint32_t count,
-                 const float *from, float *to, uint32_t *differs, struct handle *out,
-                 struct err *err)
-{
-    void *pointer[] = {(void *)blocks, (void *)from, to, differs};
-    struct table_params p = {count};
-    TRY(check_aligned(&pointer[1], 2, sizeof(float), err));
-    return launch(s, KERNEL_AMEND, (uint64_t)count * PATH_TILES, pointer, 4, &p, sizeof p, out,
-                  err);
-}
-
 /* ---- parts of tensors ---- */
 void piece_copy(const struct kernel_piece *p, enum piece_direction direction, float *flat,
                 float *packed)

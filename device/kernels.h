@@ -18,12 +18,6 @@ int stream_lane_sum(struct stream *s, unsigned lanes, struct lane_range total,
                     const struct lane_range *nodes, const float *const *parts, unsigned count,
                     float *dst, uint64_t n, struct handle *out, struct err *err);
 
-/* Copies each block, and sets differs[i] to 1 if that changes a bit of block i. Equal blocks are
- * only read. `from` is the first element of blocks[0]. Both arrays may start at any float. */
-int stream_amend(struct stream *s, const struct kernel_block *blocks, uint32_t count,
-                 const float *from, float *to, uint32_t *differs, struct handle *out,
-                 struct err *err);
-
 /* Copies each piece into the packed array, or out of it. Both arrays may start at any float. */
 int stream_pieces(struct stream *s, const struct kernel_piece *pieces, uint32_t count,
                   enum piece_direction direction, float *flat, float *packed, struct handle *out,

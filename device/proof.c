@@ -181,11 +181,6 @@ static int sums(struct stream *s, struct sheet *t, struct err *err)
                            FLOATS - 1, NULL, err);
 }
 
-static int drafts(struct stream *s, struct sheet *t, struct err *err)
-{
-    return stream_amend(s, t->row, 2, t->x[0] + 1, t->x[1], t->counts, NULL, err);
-}
-
 static int pieces(struct stream *s, struct sheet *t, struct err *err)
 {
     TRY(stream_pieces(s, t->piece, PIECES, PIECE_PACK, t->x[0], t->x[1], NULL, err));
@@ -248,9 +243,9 @@ static int checksums(struct stream *s, struct sheet *t, struct err *err)
 static const struct kernel_case {
     const char *what;
     int (*submit)(struct stream *s, struct sheet *t, struct err *err);
-} cases[] = {{"sums of lanes", sums},      {"drafts", drafts},      {"parts of tensors", pieces},
-             {"local steps", conversions}, {"codecs", codecs},      {"optimizers", optimizers},
-             {"norms and pruning", norms}, {"checksums", checksums}};
+} cases[] = {{"sums of lanes", sums}, {"parts of tensors", pieces}, {"local steps", conversions},
+             {"codecs", codecs},      {"optimizers", optimizers},   {"norms and pruning", norms},
+             {"checksums", checksums}};
 
 static int try_kernels(const struct rig *r, struct stream *twin, struct err *err)
 {

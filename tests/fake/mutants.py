@@ -15,7 +15,6 @@ ROOT = Path(__file__).resolve().parents[2]
 BUILD = ROOT / "build/release"
 SOURCES = sorted([*ROOT.glob("device/cuda/*.cu"), *ROOT.glob("device/cuda/*.cuh")])
 TESTS = {  # of each source: the program in tests/gpu, and its argument
-    "amend.cu": ("kernels_test", "test_amend*"),
     "checksum.cu": ("kernels_test", "test_checksums*"),
     "codecs.cu": ("kernels_test", "test_codecs*"),
     "kernel.cuh": ("kernels_test", "test_sums_of_lanes"),

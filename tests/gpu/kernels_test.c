@@ -168,35 +168,6 @@ static void test_sums_of_lanes(void **state)
     check_sum(11, (struct lane_range){5, 11}, right, 4, 99, true);
 }
 
-/* Blocks differ in one sign at their start, in one at their end, everywhere, or not at all. */
-static void test_amend_finds_each_changed_bit(void **state)
-{
-    struct table t = {0};
-    (void)state;
-    for (size_t i = 0; i < 4 * ARRAY_LEN(sizes); i++)
-        add_block(&t, sizes[i / 4], 0, 0);
-    struct pair rows = rows_of(&t), to = floats(t.elems, awkward);
-    struct pair differs = pair_of(NULL, t.count * 4);
-    float *source = calloc(t.elems + 1, sizeof *source); /* misaligned, with other padding */
-    for (uint32_t b = 0; b < t.count; b++) {
-        float *x = (float *)to.host + t.row[b].offset;
-        for (uint32_t i = 0, n = t.row[b].elems; i < n; i++)
-            if ((b % 4 == 0 && i == 0) || (b % 4 == 1 && i == n - 1) || b % 4 == 2) {
-                x[i] = -x[i];
-                ((uint32_t *)differs.host)[b] = 1;
-            }
-        memcpy(source + 1 + t.row[b].offset, x, t.row[b].elems * sizeof *x);
-    }
-    struct pair from = pair_of(source, (t.elems + 1) * sizeof *source);
-    assert_ok(stream_amend(stream, rows.device, t.count, (float *)from.device + 1 + t.row[0].offset,
-                           to.device, differs.device, &done, &e));
-    compare_and_free(to, BYTES, "target");
-    compare_and_free(differs, BYTES, "flags");
-    compare_and_free(from, BYTES, "source");
-    compare_and_free(rows, BYTES, "table");
-    free(source);
-}
-
 static void test_pieces_are_packed_and_unpacked(void **state)
 {
     static const uint16_t widths[] = {1, 3, 64, 1000, PATH_TILE};
@@ -444,7 +415,6 @@ int main(int argc, char **argv)
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(test_sums_of_squares),
         cmocka_unit_test(test_sums_of_lanes),
-        cmocka_unit_test(test_amend_finds_each_changed_bit),
         cmocka_unit_test(test_pieces_are_packed_and_unpacked),
         cmocka_unit_test(test_conversions_of_local_steps),
         cmocka_unit_test(test_codecs_in_one_table),

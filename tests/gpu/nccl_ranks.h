@@ -31,17 +31,14 @@ struct setting {
     uint16_t host[RANKS]; /* all 0: shm */
     enum encoding encoding;
     bool any_order;
-    bool by_tensor; /* in another order on each rank, and one of them from the host */
-    bool overlap;   /* the last put waits until the sum of the others is in pinned memory */
-    /* Each rank drafts its last lane. The last rank's draft is wrong in even rounds. */
-    bool drafts;
+    bool by_tensor;       /* in another order on each rank, and one of them from the host */
+    bool overlap;         /* the last put waits until the sum of the others is in pinned memory */
     unsigned model_ranks; /* 2 or 4 ranks split each model */
     uint64_t timeout_ms;
     /* Of rank 1 only. */
     const char *device; /* "": none */
     const char *variable, *value;
     bool dies; /* while the others wait for its weights inside NCCL, also the real one */
-    bool refuses_drafts;
     bool gives_nothing;
     bool leaves; /* after its first lane */
     /* Of all ranks. */
@@ -55,7 +52,6 @@ static struct board { /* shared */
     struct result {
         struct err err, why;
         bool ended;
-        struct coll_drafts drafts;
         size_t device_bytes;
     } result[RANKS];
 } *board;
@@ -165,41 +161,10 @@ static int compute(struct rank *r, struct err *err)
     return stream_zero(r->gradient.stream, r->scratch, SCRATCH_BYTES, NULL, err);
 }
 
-/* Returns when the drafts alone have led to all sums and their copies. */
-static int await_sums(struct rank *r, struct err *err)
-{
-    struct nccl *n = r->coll->state;
-    struct handle h;
-    pthread_mutex_lock(&n->lock);
-    while (n->summing)
-        pthread_cond_wait(&n->wake, &n->lock);
-    pthread_mutex_unlock(&n->lock);
-    TRY(stream_mark(n->gpu->stream[STREAM_TO_HOST], &h, err));
-    return handle_wait(h, PATIENCE_MS, err);
-}
-
-static int draft_lane(struct rank *r, unsigned lane, struct err *err)
-{
-    struct handle h;
-    fill(r->host, 0, layout.elems, lane, r->round);
-    if (lane + 1 == r->config.gang.hi && r->round % 2 == 0) {
-        r->host[0] += 8;
-        r->host[layout.blocks[layout.block_count - 1].offset] = NAN;
-    }
-    TRY(memory_copy(r->gradient, (struct memory){.pointer = r->host}, layout.elems * sizeof(float),
-                    &h, err));
-    TRY(handle_wait(h, PATIENCE_MS, err));
-    TRY(coll_draft_lane(r->coll, lane, coll_blocks(&layout, 0, 2), r->gradient, err));
-    TRY(coll_draft_lane(r->coll, lane, coll_whole(&layout), r->gradient, err));
-    return coll_drafts(r->coll).wanted ? await_sums(r, err) : 0;
-}
-
 static int put_lane(struct rank *r, unsigned lane, struct err *err)
 {
     struct handle h;
     bool last = lane + 1 == coll_rank_lanes(r->coll).hi;
-    if (last && r->s->drafts)
-        TRY(draft_lane(r, lane, err));
     fill_gradient(r, lane);
     TRY(memory_copy(r->gradient, (struct memory){.pointer = r->host}, layout.elems * sizeof(float),
                     &h, err));
@@ -238,7 +203,6 @@ static int check_sums(struct rank *r, struct err *err)
     }
     TRY(coll_wait_lanes(r->coll, err));
     TRY(coll_reduce(r->coll, totals, &sums, err));
-    board->result[r->config.rank].drafts = coll_drafts(r->coll);
     coll_owned_blocks(r->coll, &first, &count);
     for (unsigned n = 0; n < sums.count; n++)
         for (uint32_t b = first; b < first + count; b++) {
@@ -392,7 +356,6 @@ static void be_rank(const struct setting *s, unsigned rank)
                                 .control = "shm",
                                 .encoding = s->encoding,
                                 .any_order = s->any_order,
-                                .drafts = s->drafts && !(s->refuses_drafts && rank == 1),
                                 .rank = rank,
                                 .ranks = s->ranks,
                                 .lanes = s->lanes,

@@ -136,28 +136,6 @@ TEST(two_ranks_stage_during_the_backward_pass)
     succeeds((struct setting){.ranks = 2, .lanes = 2, .by_tensor = true, .overlap = true}, NULL);
 }
 
-static void corrects(struct setting s, unsigned buckets)
-{
-    s.drafts = true;
-    s.at_once = 1;
-    succeeds(s, NULL);
-    for (unsigned r = 0; r < s.ranks; r++)
-        assert_int_equal(board->result[r].drafts.repeated_buckets, buckets);
-}
-
-TEST(one_rank_corrects_only_its_wrong_drafts)
-{
-    corrects((struct setting){.ranks = 1, .lanes = 4, .encoding = ENCODING_INT8}, 2);
-}
-
-TEST(all_ranks_correct_the_wrong_drafts_of_one)
-{
-    corrects((struct setting){.ranks = 2, .lanes = 8, .gangs = 3, .gang = {{0, 2}, {3, 4}, {1, 8}}},
-             2);
-    corrects((struct setting){.ranks = 2, .lanes = 3, .any_order = true}, 2);
-    corrects((struct setting){.ranks = 2, .lanes = 2, .refuses_drafts = true}, 0);
-}
-
 /* With tensor "f", some ranks have an empty part. */
 TEST(a_split_model_has_the_bits_of_the_cpu)
 {
@@ -288,12 +266,9 @@ TEST(a_failing_rank_is_named)
     aborts((struct setting){.ranks = 3, .fault = "fail:1:4"}, "rank 1", "injected fault");
 }
 
-/* Drafts excuse a difference only where a put has changed them, and that sum is repeated. */
 TEST(wrong_data_ends_the_gang)
 {
     struct setting s = {.ranks = 2, .variable = "FAKE_NCCL_WRONG", .value = "flip:send:1:4"};
-    aborts(s, WRONG_DATA, "without NCCL");
-    s.drafts = true;
     aborts(s, WRONG_DATA, "without NCCL");
     s = (struct setting){
         .ranks = 2, .model_ranks = 2, .variable = "FAKE_NCCL_WRONG", .value = "shift:send:1:4"};
@@ -418,8 +393,6 @@ int main(int argc, char **argv)
         CASE(nccl_adds_in_an_order_of_its_own),
         CASE(one_rank_stages_during_the_backward_pass),
         CASE(two_ranks_stage_during_the_backward_pass),
-        CASE(one_rank_corrects_only_its_wrong_drafts),
-        CASE(all_ranks_correct_the_wrong_drafts_of_one),
         CASE(a_split_model_has_the_bits_of_the_cpu),
         CASE(two_split_models_on_two_hosts),
         CASE(a_rank_of_a_split_model_needs_memory_only_for_its_share),
