@@ -217,6 +217,10 @@ int ckpt_reader_block(struct ckpt_reader *r, uint32_t block, float *out, struct 
 /* Any elements of a tensor of an own-loop run, in the form that ckpt_own.read gave them. */
 int ckpt_reader_own(struct ckpt_reader *r, uint32_t tensor, uint64_t first, uint64_t count,
                     void *out, struct err *err);
+/* Copies stored floats of any checkpoint. Column 0 has a tensor's values, and column 1 + k the
+ * optimizer's slot k. Only parameters have slots. */
+int ckpt_reader_column(struct ckpt_reader *r, uint32_t tensor, uint32_t column, uint64_t first,
+                       uint64_t count, float *out, struct err *err);
 void ckpt_reader_close(struct ckpt_reader *r);
 
 /* ---- encryption. All functions above write and read with the keys of crypt_keys_find(dir).

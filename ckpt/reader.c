@@ -4,7 +4,6 @@
 #include <string.h>
 
 #include "base/base.h"
-#include "ckpt/columns.h"
 #include "ckpt/encrypted_part.h"
 #include "ckpt/files.h"
 #include "ckpt/h5.h"

@@ -8,7 +8,6 @@
 
 #include "base/rundir.h"
 #include "ckpt/ckpt.h"
-#include "ckpt/columns.h"
 
 #define SPEC_BYTES_MAX ((size_t)16 << 20)
 
