@@ -79,19 +79,22 @@ def main():
     if os.environ.get("VIADUCT_RUN"):
         import viaduct
 
-        run = viaduct.join(model, optimizer, samples=len(data))
+        run = viaduct.join(model, state={"optimizer": optimizer})
         loader = run.loader
     starts = []
-    for i, (text,) in enumerate(loader(data, batch_size=SIZE.micro_batch, pin_memory=ON_GPU)):
-        if i % per_step == 0:
-            if ON_GPU:
-                torch.cuda.synchronize()
-            starts.append(time.perf_counter())
-        # A run accumulates the micro-batches itself.
-        (loss_of(text) / (1 if run else per_step)).backward()
-        if run or (i + 1) % per_step == 0:
-            optimizer.step()
-            optimizer.zero_grad()
+    batches = loader(data, batch_size=SIZE.micro_batch, pin_memory=ON_GPU)
+    for _ in run.epochs(1) if run else range(1):
+        for i, (text,) in enumerate(batches):
+            if i % per_step == 0:
+                if ON_GPU:
+                    torch.cuda.synchronize()
+                starts.append(time.perf_counter())
+            (loss_of(text) / per_step).backward()
+            if (i + 1) % per_step == 0:
+                if run:
+                    run.average()
+                optimizer.step()
+                optimizer.zero_grad()
     assert i + 1 == SIZE.steps * per_step, "both variants must compute the same micro-batches"
     print(json.dumps({"step_s": [b - a for a, b in zip(starts, starts[1:])]}), flush=True)
     if run:

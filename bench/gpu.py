@@ -27,7 +27,6 @@ GPT2 = dict(device="cuda", layers=12, width=768, vocabulary=50304, context=1024,
             micro_batch=8, steps=8)
 TINY_GPT2 = dict(device="cpu", layers=1, width=64, vocabulary=64, context=8, batch=4,
                  micro_batch=2, steps=3)
-RAM_COPY_SHARE = 0.01  # of the time, at most: WORK_PER_COST in client/snapshot_core.c
 GPT2_TARGET = 0.98
 TRY_COMPILE_S = 90
 LEGEND = ["- The ratio is Viaduct's rate divided by the rate under `against`. Higher is better.",
@@ -57,22 +56,18 @@ def records(output):
     return found
 
 
-def records_of_run(program, steps, batch, on_gpu, until, optimizer="on"):
-    """Runs the program as the only worker of a run."""
-    os.environ["VIADUCT_GPU_OPTIMIZER"] = optimizer
+def records_of_run(program, until, on_gpu=True, **keys):
+    """Runs the program as the only worker of a run. keys: of the spec."""
     job = {"viaduct": "v1", "name": "bench", "worker": {"program": str(program)},
-           "train": {"steps": steps, "batch": batch, "lanes": 1},
            "sites": [{"name": "a", "via": "local", "ranks": 1, "gpus": int(on_gpu)}],
-           "checkpoint": {"every": "100000 steps"}, "export": None}
+           "checkpoint": {"every": "100000 steps"}, "export": None, **keys}
     with tempfile.TemporaryDirectory(prefix="bench-gpu-") as folder:
         spec, logs = Path(folder, "job.yaml"), Path(folder, "run/log")
         spec.write_text(json.dumps(job))
         output_of([os.environ["VIADUCT_PROGRAM"], "run", spec, "--dir", logs.parent], until)
         log = "".join(path.read_text(errors="replace") for path in sorted(logs.glob("worker-*")))
-        if on_gpu and "over nccl" not in log:
+        if "train" in keys and "over nccl" not in log:
             raise Failed(f"{log}\nthe worker did not keep its gradients on the GPU")
-        if on_gpu and optimizer == "on" and "the optimizer runs on the GPU" not in log:
-            raise Failed(f"{log}\nthe worker did not run the optimizer on the GPU")
         return records((logs / "worker-a-0.out").read_text(errors="replace"))
 
 
@@ -98,23 +93,12 @@ def hidden(name, found):
 
 def staging(until, _rehearsal):
     # A shard on the GPU would need no staging. The first step warms up.
-    found = records_of_run(PROGRAMS / "staging_bench", 12, 1, True, until, optimizer="off")[1:]
+    os.environ["VIADUCT_GPU_OPTIMIZER"] = "off"
+    found = records_of_run(PROGRAMS / "staging_bench", until,
+                           train={"steps": 12, "batch": 1, "lanes": 1})[1:]
     rates = [(r["bytes"] / r["staging_s"] / 1e9, r["bytes"] / r["copy_s"] / 1e9) for r in found]
     return [compared("staging", rates, "GB/s", "pinned copy", 0.9),
             hidden("staging hidden behind the backward pass", found)]
-
-
-def overlap(until, rehearsal):
-    """The embedding's gradient is finished last, so the vocabulary limits the hidden share."""
-    sizes = ([dict(TINY_GPT2, steps=2)] if rehearsal
-             else [dict(GPT2, steps=14, vocabulary=256), dict(GPT2, steps=14)])
-    figures = []
-    for size in sizes:
-        os.environ["BENCH_GPT2"] = json.dumps(size)
-        found = records_of_run(ROOT / "bench/overlap.py", size["steps"], size["micro_batch"], True,
-                               until, optimizer="off")[-3:]  # earlier steps check all weights
-        figures.append(hidden(f"staging hidden in PyTorch, vocabulary {size['vocabulary']}", found))
-    return figures
 
 
 def cnn(until, rehearsal):
@@ -154,7 +138,7 @@ def gpt2(until, rehearsal, no_compile):
     os.environ["BENCH_GPT2"] = json.dumps(size)
 
     def rate(in_run):
-        found = (records_of_run(script, size["steps"], size["batch"], not rehearsal, until)
+        found = (records_of_run(script, until, not rehearsal, parallel="script")
                  if in_run else records(output_of([sys.executable, script], until)))
         return size["batch"] * size["context"] / mean(found[-1]["step_s"][-3:])
 
@@ -166,14 +150,10 @@ def gpt2(until, rehearsal, no_compile):
         pairs.append((rates[True], rates[False]))
         if rehearsal or until - time.monotonic() < 1.3 * (time.monotonic() - began):
             break
-    # RAM copies are minutes apart, so the timed steps have none. A long run lies between the rows.
-    charged = [(ours * (1 - RAM_COPY_SHARE), theirs) for ours, theirs in pairs]
     # Eager steps are slower, so Viaduct's share of them is smaller. They cannot show the target.
     mode, target = ("eager", None) if no_compile else ("compiled", GPT2_TARGET)
-    figures = [compared(f"GPT-2 124M, {mode}, no checkpoints, {name}", rates, "tokens/s",
-                        "without Viaduct", target)
-               for name, rates in (("between RAM copies", pairs),
-                                   (f"less {RAM_COPY_SHARE:.0%} for RAM copies", charged))]
+    figures = [compared(f"GPT-2 124M, {mode}, no checkpoints", pairs, "tokens/s", "without Viaduct",
+                        target)]
     if no_compile:
         figures.append(Figure("GPT-2 124M, compiled", no_compile, "", [], GPT2_TARGET))
     return figures
@@ -181,7 +161,7 @@ def gpt2(until, rehearsal, no_compile):
 
 # name: (function, time limit in seconds, needs PyTorch). The last part gets all remaining time.
 PARTS = {"kernels": (kernels, 60, False), "staging": (staging, 90, False),
-         "overlap": (overlap, 100, True), "cnn": (cnn, 120, True), "gpt2": (gpt2, TOTAL_S, True)}
+         "cnn": (cnn, 120, True), "gpt2": (gpt2, TOTAL_S, True)}
 
 
 def row_of(f, rehearsal):

@@ -6,7 +6,7 @@
 #
 #   bench/gpu.sh [--out FILE] [--python PROGRAM] [--only PART,...] [--patience N] [--rehearsal]
 #
-# Parts: kernels, staging, overlap, cnn, gpt2. --patience: multiplies all time limits.
+# Parts: kernels, staging, cnn, gpt2. --patience: multiplies all time limits.
 # --rehearsal: tiny sizes and PyTorch on the CPU, to try this script. Its figures mean nothing.
 # Exit code: 0 measured (the table marks missed targets), 1 a part failed, 2 nothing could be run.
 set -u

@@ -2,7 +2,7 @@
 
 One process simulates the sites. They train a small GPT on a dictionary, letter by letter, with
 AdamW. One pair of sites is synchronous. Each other pair follows a rule: its sites train by
-themselves for a round, and then exchange what changed, as python/viaduct/local.py describes. All
+themselves for a round, and then exchange what changed, as local steps do in a run. All
 pairs see the same samples in the same order. The loss is that of text on which nobody trained.
 
 A rule is [D:]H[/FIRST/SECOND[/RATE/MOMENTUM]]. Rounds have H steps. With D they grow: a round that

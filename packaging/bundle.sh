@@ -13,7 +13,7 @@ rm -r "$root/lib/systemd"   # its paths are a system's
 
 # tests/gpu/run.sh and bench/gpu.sh find their files at the same paths as in the repository.
 read -ra programs <<<"$GPU_PROGRAMS"
-cp --parents -t "$root" tests/gpu/*.* tests/e2e/{harness,net}.py tests/oracle/*.py bench/*.* \
+cp --parents -t "$root" tests/gpu/*.* tests/e2e/{harness,net}.py bench/*.* \
     jobs/examples/*.yaml jobs/examples/gpt/*.* "${programs[@]}"
 ln -s lib/viaduct/python "$root/python"
 for program in "${programs[@]}"; do strip -R .note.gnu.build-id "$root/$program"; done

@@ -12,15 +12,15 @@ QUICK := $(UNITS) $(PYTHON_UNITS) tests/e2e/cli.sh tests/e2e/kills.sh \
 LATER := build/tsan/% build/asan/tests/fake/% build/asan/tests/gpu/% \
     $(patsubst %,build/asan/tests/unit/%_test,base/pace ckpt/crash ckpt/many collectives/tcp \
     export/quantize jobs/keys model/qdq plan/plan ps/limits)
-# Runs with lanes and the earlier Python interface get no new features, so they seldom change.
-LATER += $(patsubst %,tests/oracle/%.sh,examples gpu_% init_torch int8 manual_pytorch parallel \
-    pytorch pytorch_gpu pytorch_local pytorch_staging pytorch_trainer scripts tensorboard)
+# Runs with lanes get no new features, so they seldom change.
+LATER += $(patsubst %,tests/oracle/%.sh,examples gpu_% init_torch int8 manual_pytorch scripts \
+    tensorboard)
 LATER += $(patsubst %,tests/e2e/%.sh,bits codec elsewhere errors export faults filesystems gpu_% \
     hosts large library local memory mpi_coll nccl odd_host pruning rdma registry resume scripts \
     snapshots split steps traffic tuned unequal void wan)
 LATER += $(patsubst %,tests/e2e/test_%.py,copies from gpu_safety long_history losses merge pulse \
     screen_words trainer_ends) tests/fake/mutants.py tests/e2e/mpi_world.sh
-LATER += tests/oracle/pytorch_binding.sh tests/e2e/watch.sh tests/e2e/test_idle_settings.py
+LATER += tests/e2e/watch.sh tests/e2e/test_idle_settings.py
 # CI has Slurm, mpirun, `viaduct join` and the commands in their usual forms. These are rarer forms.
 LATER += $(patsubst %,tests/e2e/%.sh,cluster_and_cloud door nodes schema signals silence) \
     $(patsubst %,tests/e2e/test_%.py,copied_runs doctor early_join init_hub init_machines mpi_hosts \

@@ -2,6 +2,7 @@
 import os
 import subprocess
 import sys
+import types
 
 import harness
 import torch
@@ -24,10 +25,7 @@ def answer_of(folder, model, data, formats, quantize=None, trained=None, request
               "safetensors": True, "seed": 1, "step": 1, "batch": 8, "max_drop": 0.05,
               "max_total_drop": 0.05, **dict(request),
               "quantize": None if quantize is None else {**QUANTIZE, **quantize}}
-    hook = sys.excepthook
-    run = export.Export(model, len(data), wishes)
-    sys.excepthook = hook
-    run.loader(data, batch_size=8)
+    run = types.SimpleNamespace(request=wishes, model=model, data=data, batch_size=8, collate=None)
     return export.Work(run, options.get("eval", data), options.get("metric"), None, None,
                        options.get("tokenizer")).run_all()
 

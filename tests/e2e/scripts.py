@@ -15,8 +15,8 @@ from harness import (PROGRAM, ROOT, complete, driver, environment, events, finis
 
 SHORT = {"steps": 40, "batch": 64, "lanes": 4, "optimizer": {"name": "sgd", "lr": 0.1}}
 SLOW = "worker-reduce:slow:20"   # of a run without an end
-SCRIPT = """import os, subprocess, sys, time
-import helper
+SCRIPT = """#!/usr/bin/env python3
+import os, subprocess, sys, time, helper
 {before}
 print("place", os.environ["VIADUCT_SITE"], os.environ["VIADUCT_RANK"], "of", os.environ["VIADUCT_RANKS"], "args", sys.argv[1:], "color", os.environ.get("COLOR"), "in", os.getcwd(), flush=True)
 subprocess.run([helper.TRAINER], check=True)
@@ -29,8 +29,9 @@ def folder(w, name, before="", after="", worker=None, **top):
     d = Path(w) / name
     d.mkdir()
     (d / "helper.py").write_text(f"TRAINER = {str(driver('own_trainer'))!r}\n")
-    (d / "train.py").write_text(SCRIPT.format(before=before, after=after))
-    keys = {"viaduct": "v1", "name": "script", "worker": dict({"program": "train.py"}, **(worker or {})), "train": SHORT, "sites": one_site(1), "export": None, **top}
+    (d / "train").write_text(SCRIPT.format(before=before, after=after))
+    (d / "train").chmod(0o755)
+    keys = {"viaduct": "v1", "name": "script", "worker": dict({"program": "train"}, **(worker or {})), "train": SHORT, "sites": one_site(1), "export": None, **top}
     (d / "job.yaml").write_text(json.dumps(keys))
     return d / "job.yaml", d / "run"
 
@@ -109,7 +110,7 @@ def mistakes(w):
         code, err, took = ends(start(job, run_dir))
         starts = sum(e["event"] == "dead" for e in events(run_dir))
         test(f"a script with a mistake ({name}) ends the run at once", code == 3 and took < 15 and starts <= 1, f"{code} after {took:.1f} s, {starts} deaths\n{err[-1500:]}")
-        test("... with its traceback, once, and its rank", err.count("Traceback (most recent call last)") == 1 and "train.py\", line 3" in err and text in err
+        test("... with its traceback, once, and its rank", err.count("Traceback (most recent call last)") == 1 and "train\", line 3" in err and text in err
              and ("worker onprem/" in err or "worker cloud/" in err), err[-1500:])
         test("... and the report says why", text in (report(run_dir).get("error") or "") and "cannot begin" in report(run_dir)["error"], report(run_dir).get("error"))
 
@@ -124,7 +125,7 @@ def slow_start(w):
 
 def long_error(w):
     job, _ = folder(w, "long-error", before="raise ValueError('sentence ' * 1000)")
-    plan = viaduct("plan", job)
+    plan = viaduct("plan", job, "parallel=script", "train=null", "sites=[{name: a}]")
     test("plan shows the start of a long error, and cuts it between words",
          "ValueError: sentence" in plan.stdout and " sentence ...\n" in plan.stdout, plan)
 
@@ -135,7 +136,7 @@ def printed(w):
     p = start(job, run_dir, failpoint=SLOW)
     wait_for(lambda: step_of(run_dir) >= 5, story=run_dir)
     pid = int(viaduct("logs", run_dir, "--who", "agent", "onprem").stdout.split("launched worker onprem/0 (pid ")[1].split(",")[0])
-    (job.parent / "train.py").touch()
+    (job.parent / "train").touch()
     os.kill(pid, signal.SIGKILL)
     wait_for(lambda: any(e["event"] == "dead" for e in events(run_dir)), story=run_dir)
     follow = subprocess.Popen([PROGRAM, "logs", str(run_dir), "-f", "--who", "worker"], stdout=subprocess.PIPE, text=True, cwd=ROOT, env=environment())
@@ -151,7 +152,7 @@ def printed(w):
     test("... in the order of all lines", [e["@timestamp"] for e in lines] == sorted(e["@timestamp"] for e in lines), lines)
     messages = [e["message"] for e in lines]
     test("... of a progress bar the last state, and no control characters", "three" in messages and "error?[31m" in messages, messages[:9])
-    test("... and a script that was changed meanwhile is told of", "train.py has changed since the run began" in viaduct("logs", run_dir, "--level", "warn").stdout)
+    test("... and a script that was changed meanwhile is told of", "train has changed since the run began" in viaduct("logs", run_dir, "--level", "warn").stdout)
     test("logs -f shows it while the run goes on", followed.count("place onprem 0 of 1") == 2 and "place cloud 0 of 1" in followed, followed[:2000])
 
 
@@ -178,10 +179,10 @@ def planned(w):
     wrapper = job.with_name("wrapper")
     wrapper.write_text("#!/bin/sh\nexec python3 -c pass\n")
     wrapper.chmod(0o755)
-    plans = [viaduct("plan", job, f"worker={{program: {words}}}")
+    plans = [viaduct("plan", job, f"worker={{program: {words}}}", "parallel=script", "train=null", "sites=[{name: a}]")
              for words in (wrapper, "/usr/bin/env, args: [python3, -c, pass]")]
     test("... but plan starts programs that start Python",
-         all("once to measure it" in p.stderr for p in plans), plans)
+         all("for a few steps to measure it" in p.stderr for p in plans), plans)
 
 
 def joined(w):

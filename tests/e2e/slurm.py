@@ -203,9 +203,10 @@ def failing(s):
 
 def script(s):
     """The rank is a training script of the user, which runs tests/e2e/own_trainer.c."""
-    (s.dir / "train.py").write_text("import os, subprocess\n"
+    (s.dir / "train").write_text("#!/usr/bin/env python3\nimport os, subprocess\n"
                                       f"subprocess.run([{str(driver('own_trainer'))!r}], check=True)\nprint('end of start', os.environ['VIADUCT_INCARNATION'])\n")
-    keys = {"name": "script", "model": None, "data": None, "worker": {"program": "train.py"}, "train": TRAIN, "export": None, "checkpoint": {"every": "100000 steps"}}
+    (s.dir / "train").chmod(0o755)
+    keys = {"name": "script", "model": None, "data": None, "worker": {"program": "train"}, "train": TRAIN, "export": None, "checkpoint": {"every": "100000 steps"}}
     viaduct("run", spec(s.dir, sites=one_site(1), **keys), "--dir", s.dir / "alone", timeout=WHOLE_S)
     s.wanted = report(s.dir / "alone").get("weights_sha256") or "those of a run that did not complete"
     s.spec = spec(s.dir, sites=[site("onprem", "sitea")], **keys)

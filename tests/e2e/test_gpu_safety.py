@@ -246,21 +246,6 @@ def test_a_library_that_goes_bad_ends_the_run(built_in):
     built_in(FAKE_CUDA_WRONG="matmul:skip:0:40").failed("may be wrong")
 
 
-# ---- a script of the earlier interface ----
-def test_a_script_steps_down_to_its_own_copies(work, forked):
-    job = work / "script.yaml"
-    job.write_text(json.dumps({
-        "viaduct": "v1", "name": "script", "export": None, "sites": [{"name": "a"}],
-        "worker": {"program": str(ROOT / "tests/oracle/pytorch_cramped.py")},
-        "train": {"steps": 4, "batch": 8, "lanes": 2, "seed": 1}}))
-    weights = Outcome(job, FAKE_GPU="1", FAKE_CUDA_WRONG="path_amend:skip:0:1").completed(
-        None, 0, "makes its own copies", "test of drafts").weights
-    Outcome(job, FAKE_GPU="1", FAKE_CUDA_WRONG="on-device:fault:0:1").completed(
-        weights, 3, "makes its own copies", "CUDA error 700")
-    full = Outcome(job, FAKE_GPU="1", CRAMPED="1").completed(weights, 1)
-    assert "ran out of GPU memory while the sums were there" in all_logs(full.folder)
-
-
 # ---- the commands ----
 def doctor(*words, **env):
     result = viaduct("doctor", *words, "--json", env=environment(**{**GPUS, **env}), timeout=600)

@@ -5,7 +5,7 @@ import shutil
 import harness
 import pytest
 
-SCRIPT = "worker={program: train.py}"
+SCRIPT = "worker={program: /usr/bin/env, args: [python3, train.py]}"
 TWO = "sites=[{name: a}, {name: b}]"
 TRAIN = {"steps": 4, "batch": 16, "lanes": 2}
 

@@ -2,7 +2,6 @@
 import json
 import os
 import signal
-from pathlib import Path
 
 import harness
 import pytest
@@ -60,17 +59,6 @@ def test_c_trainer(hosts, workspace, sites):
     assert harness.run(spec, workspace / "alone", *worker, "sites=[{name: a}]").returncode == 0
     hosts.ends(hosts.mpirun([1, 2], spec, "--dir", workspace / "run", *worker))
     check_completed(hosts, harness.report(workspace / "alone")["weights_sha256"])
-
-
-@SITES_OF_SCRIPTS
-def test_earlier_interface(hosts, workspace, sites):
-    script = Path(__file__).with_name("mean_script.py")
-    spec = spec_of(workspace, sites, model=None, data=None,
-                   worker={"program": str(script), "args": [str(workspace)]},
-                   train={"epochs": 12, "batch": 6, "lanes": 3})
-    hosts.ends(hosts.mpirun([1, 1], spec, "--dir", workspace / "run", **NO_SPARE))
-    weights = [float(path.read_text()) for path in workspace.glob("w-*")]
-    assert weights == [pytest.approx(2.5 * (1 - 0.875 ** 12), abs=1e-5)] * (1 + len(sites))
 
 
 @SITES_OF_SCRIPTS

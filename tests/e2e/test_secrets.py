@@ -226,6 +226,7 @@ def test_validate_starts_python_with_no_value_on_a_command_line(workspace):
         (workspace / name).write_text(f'#!/bin/sh\necho "$*" >> "$0.arguments"\n{then}\n')
         (workspace / name).chmod(0o755)
     done = viaduct("validate", write_spec(workspace), f"worker.program={workspace}/train.py",
+                   "parallel=script", "train=null",
                    "export={to: [onnx]}", PATH=f"{workspace}:{harness.environment()['PATH']}")
     assert done.returncode == 0, done.stderr
     assert (workspace / "python3.got").read_text() == f"{LITERAL}\n"

@@ -2,7 +2,6 @@
 import argparse
 import collections
 import contextlib
-import importlib.util
 import os
 import re
 import shlex
@@ -23,7 +22,6 @@ TOTAL_S = 510           # leaves half a minute to start, and to end a part that 
 PROGRAM_S = 150
 # Parts spend most of their time starting processes, so cores limit them, not the GPU.
 AT_ONCE = max(2, min(4, len(os.sched_getaffinity(0)) // 3))
-ON_CPU = ("tests/oracle/pytorch_staging.py", "tests/oracle/parallel.py")
 PASSED, FAILED, NOT_RUN = "passed", "failed", "not run"
 Part = collections.namedtuple("Part", "seconds title command")
 interrupted = threading.Event()
@@ -37,22 +35,6 @@ def all_parts():
             seconds, title, command = (cell.strip() for cell in line.split("|", 2))
             parts.append(Part(float(seconds), title, command))
     return parts
-
-
-def reason_to_leave_out(part, device):
-    if device == "cpu" and part.command not in ON_CPU:
-        return "left out with --device cpu"
-    if not part.command.startswith("tests/oracle/"):
-        return ""
-    version, sees_gpu = machine.pytorch()
-    if not version:
-        return f"{sys.executable} has no PyTorch; name another Python with --python"
-    if device == "cuda" and not sees_gpu:
-        return f"{version} sees no GPU"
-    for package in ("transformers", "accelerate"):
-        if "pytorch_trainer" in part.command and not importlib.util.find_spec(package):
-            return f"{package} is not installed"
-    return ""
 
 
 def execute(words, seconds):
@@ -96,8 +78,6 @@ def results_of(output, code):
 
 def run_part(part, options):
     """Returns the results and the output."""
-    if why := reason_to_leave_out(part, options.device):
-        return [["all", NOT_RUN, why]], ""
     words, now = shlex.split(part.command), time.monotonic() - BEGAN
     if not (ROOT / words[0]).exists():
         return [["all", FAILED, "not built; run `make gpu-programs` where nvcc is"]], ""
@@ -126,17 +106,13 @@ def give_up(why):
 
 def main():
     parser = argparse.ArgumentParser(prog="tests/gpu/run.sh")
-    parser.add_argument("--device", choices=("cuda", "cpu"), default="cuda")
     parser.add_argument("--out", type=Path, default=ROOT / "build/gpu-tests.md")
     parser.add_argument("--only", default="")
     parser.add_argument("--patience", type=float, default=1)
     options = parser.parse_args()
     os.environ["TEST_FULL"] = "1"
-    os.environ.update(DEVICE=options.device, VIADUCT_REAL_GPU="1", VIADUCT_TEST_REAL_VERBS="1",
-                      CMOCKA_MESSAGE_OUTPUT="TAP")
-    if options.device == "cpu":
-        os.environ.update(CUDA_VISIBLE_DEVICES="", MODEL_RANKS="1")
-    elif not machine.doctor()["gpus"] and not machine.pytorch()[1]:
+    os.environ.update(VIADUCT_REAL_GPU="1", VIADUCT_TEST_REAL_VERBS="1", CMOCKA_MESSAGE_OUTPUT="TAP")
+    if not machine.doctor()["gpus"]:
         give_up(f"Viaduct sees no GPU on this machine: {machine.found('GPU driver')}")
     try:
         parts = [p for p in all_parts() if re.search(options.only, f"{p.title} {p.command}")]

@@ -49,17 +49,20 @@ def test_a_slow_interpreter_is_no_mistake(workspace):
     python.write_text(f'#!/bin/sh\nsleep 25\nexec {shutil.which("python3")} "$@"\n')
     python.chmod(0o755)
     script = workspace / "train.py"
-    script.write_text(f"import os\nos.execv({str(harness.driver('ending_trainer'))!r}, ['t'])\n")
+    script.write_text("import torch, viaduct\n"
+                      "viaduct.join(torch.nn.Linear(1, 1), state={}).leave()\n")
     spec, path = runs.write_spec(workspace), f"{workspace}:{os.environ['PATH']}"
-    assert harness.viaduct("validate", spec, f"worker.program={script}", "export={to: [onnx]}",
+    own = f"worker.program={script}", "parallel=script", "train=null"
+    assert harness.viaduct("validate", spec, *own, "export={to: [onnx]}",
                            env=harness.environment(PATH=path)).returncode == 0
-    assert runs.completed(spec, f"worker.program={script}", PATH=path)["restarts"] == []
+    assert runs.completed(spec, *own, PATH=path)["restarts"] == []
 
 
 def test_plan_names_its_key(workspace):
     script = workspace / "train.py"
     script.write_text("import time\nprint('loading', flush=True)\ntime.sleep(1000)\n")
     result = harness.viaduct("plan", runs.write_spec(workspace), f"worker.program={script}",
+                             "parallel=script", "train=null",
                              "coordinator.start_seconds=30", timeout=runs.TIMEOUT_S)
     assert "raise coordinator.start_seconds" in " ".join((result.stdout + result.stderr).split())
 

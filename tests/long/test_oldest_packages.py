@@ -21,37 +21,10 @@ def test_two_sites_train(program, venv, workspace):
     assert list(workspace.glob("run/export/**/*.safetensors"))
 
 
-@pytest.mark.parametrize("oracle", ["pytorch_binding.py", "pytorch_trainer.py"])
-def test_results_are_those_of_pytorch_alone(program, venv, oracle):
-    printed = call(venv / "bin/python", f"tests/oracle/{oracle}", HF_HUB_DISABLE_TELEMETRY=1).stdout
-    assert "\nok 2 " in printed
-    assert "not ok" not in printed
-
-
 def test_an_own_loop_equals_torchrun_and_survives_kills(program, venv):
     printed = call(venv / "bin/python", "-m", "pytest", "-q", "tests/loop/test_own_loop.py",
                    "-k", "torchrun or kill").stdout
     assert "3 passed" in printed
-
-
-def test_a_snapshot_of_a_split_model_loads(venv):
-    call(venv / "bin/python", "-c", """if True:
-        import torch
-        from torch.distributed._tensor import Shard, distribute_tensor, init_device_mesh
-        from viaduct import snapshots
-        torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0,
-                                             world_size=1)
-        mesh = init_device_mesh("cpu", (1,))
-        saved = distribute_tensor(torch.arange(6.0), mesh, [Shard(0)])
-        writer = snapshots._Writer([mesh])
-        writer.dump(saved)
-        text = writer.text.getvalue()
-        text += bytes(-len(text) % 16)
-        data = torch.cat([snapshots._bytes(len(text).to_bytes(16, "little") + text),
-                          *(part.view(torch.uint8) for part in writer.data)])
-        loaded = snapshots._Reader(data, [mesh], dict()).load()
-        assert loaded.placements == saved.placements
-        assert torch.equal(loaded.to_local(), saved.to_local())""", PYTHONPATH="python")
 
 
 def test_onnx_is_refused_before_training(program, venv, workspace):

@@ -2,22 +2,17 @@
 from pathlib import Path
 
 import harness
-import pytest
 from slurm_jobs import Job, cluster_in
 
-KEYS = {"own": {"parallel": "script", "train": None},
-        "earlier": {"train": {"epochs": 1, "batch": 4, "lanes": 1}}}
 
-
-@pytest.mark.parametrize("interface", KEYS)
-def test_a_preempted_script_is_saved_and_requeued(workspace, interface):
+def test_a_preempted_script_is_saved_and_requeued(workspace):
     slow = workspace / "slow"
     worker = {"program": str(Path(__file__).with_name("loader_script.py")),
-              "args": [interface, str(slow)]}
+              "args": [str(slow)]}
     with cluster_in(workspace, {"low": "PreemptMode=CANCEL GraceTime=90"}) as cluster:
         job = Job(cluster, workspace / "low", None)
         del job.variables["VIADUCT_FAILPOINT"]
-        job.describe(model=None, data=None, worker=worker, **KEYS[interface])
+        job.describe(model=None, data=None, worker=worker, parallel="script", train=None)
         alone = harness.run(job.spec, workspace / "alone", "sites=[{name: a}]", timeout=240)
         assert alone.returncode == 0, alone.stderr
         job.weights = harness.report(workspace / "alone")["weights_sha256"]

@@ -1,4 +1,4 @@
-"""Trains with either interface, and does what its first argument says at step 5.
+"""Trains, and does what its first argument says at step 5.
 
 It leaves a file for each kind of clean-up, and starts a process that it never ends.
 """
@@ -75,14 +75,12 @@ def fault():
 
 def train(batch):
     model(batch).square().mean().backward()
-    if own:
-        run.average()
+    run.average()
     optimizer.step()
     optimizer.zero_grad()
 
 
 torch.manual_seed(0)
-own = "VIADUCT_LOOP" in os.environ
 model = torch.nn.Linear(4, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.5)
 atexit.register(lambda: (time.sleep(1.5), note("atexit")))
@@ -91,11 +89,10 @@ if what == "thread":
     threading.Thread(target=time.sleep, args=[1000]).start()
 if what == "late" and culprit:
     time.sleep(40)
-run = (viaduct.join(model, state={"optimizer": optimizer}) if own
-       else viaduct.join(model, optimizer, samples=64))
+run = viaduct.join(model, state={"optimizer": optimizer})
 loader = run.loader(Data(), batch_size=4, num_workers=1)
 try:
-    for _ in run.epochs(steps) if own else [0]:
+    for _ in run.epochs(steps):
         for batch in loader:
             if run.step == 5 and culprit:
                 fault()

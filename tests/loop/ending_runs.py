@@ -7,17 +7,13 @@ import harness
 import trainer_runs
 from loop import own_runs
 
-KINDS = ("own", "earlier")
 # Scripts end as they do for users, with the last garbage collections.
 os.environ.pop("TEST_QUICK_PYTHON", None)
 
 
-def spec_of(folder, kind, what, ranks=(1, 1), epochs=3, **top):
+def spec_of(folder, what, ranks=(1, 1), epochs=3, **top):
     """The last rank has the fault."""
     culprit = f"{'ab'[len(ranks) - 1]}{ranks[-1] - 1}"
-    if kind == "earlier":
-        top.update(parallel=None,
-                   train={"epochs": epochs, "batch": 4 * sum(ranks), "lanes": sum(ranks)})
     return own_runs.write_spec(folder, own_runs.HERE / "ending_job.py", what, folder, epochs,
                                culprit, ranks=ranks, **top)
 

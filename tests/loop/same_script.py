@@ -1,5 +1,4 @@
-"""A script of either interface for test_same.py. Arguments: rate, samples, then any of the words
-that the code asks for."""
+"""A script for test_same.py. Arguments: rate, samples, then any words that the code asks for."""
 import os
 import sys
 
@@ -31,29 +30,23 @@ class Sampler(torch.utils.data.DistributedSampler):
 
 def learn(batch):
     (model(batch) - 1).square().mean().backward()
-    if "VIADUCT_LOOP" in os.environ:
-        run.average()
+    run.average()
     optimizer.step()
     optimizer.zero_grad()
     run.log(**{"acc@1": 0.5})
 
 
-if "VIADUCT_LOOP" in os.environ:
-    run = viaduct.join(model, state={"optimizer": optimizer})
-    loader = run.loader(data, batch_size=4)
-    if "idle" in words:
-        run.loader(data, batch_size=4, lookahead=5)
-        run.loader(torch.utils.data.ChainDataset([]), num_workers=2)
-    if "own" in words:
-        rows = x[:samples - at_b]
-        run.state["sampler"] = sampler = Sampler(rows, run.world_size, run.rank)
-        loader = run.batches(torch.utils.data.DataLoader(
-            torch.utils.data.TensorDataset(rows), 2, sampler=sampler))
-    batches = (batch for _ in range(9) for (batch,) in loader)
-    for _ in run.steps(3):
-        learn(next(batches))
-else:
-    run = viaduct.join(model, optimizer, samples=samples)
-    for (batch,) in run.loader(data, batch_size=4):
-        learn(batch)
+run = viaduct.join(model, state={"optimizer": optimizer})
+loader = run.loader(data, batch_size=4)
+if "idle" in words:
+    run.loader(data, batch_size=4, lookahead=5)
+    run.loader(torch.utils.data.ChainDataset([]), num_workers=2)
+if "own" in words:
+    rows = x[:samples - at_b]
+    run.state["sampler"] = sampler = Sampler(rows, run.world_size, run.rank)
+    loader = run.batches(torch.utils.data.DataLoader(
+        torch.utils.data.TensorDataset(rows), 2, sampler=sampler))
+batches = (batch for _ in range(9) for (batch,) in loader)
+for _ in run.steps(3):
+    learn(next(batches))
 run.leave()

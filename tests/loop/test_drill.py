@@ -273,29 +273,3 @@ def test_a_site_that_had_left_does_not_train(workspace, forked, between):
     assert verdict(alone()[1], "sites=[{name: hub, ranks: 1}]",
                    "data.sources=[{name: own, share: 0.3, residency: [hub]},"
                    " {name: web, share: 0.7}]")[0] == "same"
-
-
-EARLIER = """import sys, torch, viaduct
-torch.manual_seed(1)
-data, model = torch.randn(64, 4), torch.nn.Linear(4, 1)
-optimizer = torch.optim.AdamW(model.parameters(), 0.01)
-run = viaduct.join(model, optimizer, samples=len(data))
-for x in run.loader(data, batch_size=16):
-    model(x).square().mean().backward()
-    optimizer.step()
-    optimizer.zero_grad()
-open(sys.argv[1][::-1], "w").close()
-run.leave()
-"""
-
-
-def test_a_script_of_the_earlier_interface_ends_with_its_loop(workspace, forked):
-    work = workspace / "work"
-    spec = own_runs.write_spec(work, work / "train.py", str(workspace / "ended")[::-1], ranks=(1,),
-                               parallel=None, train={"steps": 12, "batch": 16},
-                               checkpoint={"every": "8 steps"})
-    (work / "train.py").write_text(EARLIER)
-    own_runs.completed(spec, f"worker.folder={work}")
-    (workspace / "ended").unlink()
-    assert verdict(work / "run/ckpt/a") == ("same", [(12, 12, 0, None), (8, 12, 4, True)])
-    assert not (workspace / "ended").exists()

@@ -15,7 +15,7 @@ from viaduct import errors
 
 
 def test_a_read_error_in_a_loader_process_is_tried_again(workspace):
-    spec = ending_runs.spec_of(workspace, "own", "read", ranks=(1,))
+    spec = ending_runs.spec_of(workspace, "read", ranks=(1,))
     result = own_runs.run(spec)
     assert result.returncode == 0, own_runs.explain(spec, result)
     assert "warning: worker a/0 died after step" in result.stderr
@@ -24,9 +24,8 @@ def test_a_read_error_in_a_loader_process_is_tried_again(workspace):
     ending_runs.assert_cleaned_up(workspace, "a0")
 
 
-@pytest.mark.parametrize("kind", ending_runs.KINDS)
-def test_an_error_that_returns_saves_and_cleans_up_at_all_ranks(workspace, kind):
-    said = own_runs.failed(ending_runs.spec_of(workspace, kind, "raise", ranks=(2,)))
+def test_an_error_that_returns_saves_and_cleans_up_at_all_ranks(workspace):
+    said = own_runs.failed(ending_runs.spec_of(workspace, "raise", ranks=(2,)))
     assert said.count("Traceback (most recent call last)") == 1
     assert (workspace / "faults-a1").read_text() == "xx"
     report = ending_runs.assert_saved(workspace, "failed")
@@ -34,10 +33,9 @@ def test_an_error_that_returns_saves_and_cleans_up_at_all_ranks(workspace, kind)
     ending_runs.assert_cleaned_up(workspace, "a0", "a1")
 
 
-@pytest.mark.parametrize("kind", ending_runs.KINDS)
-def test_sigterm_to_all_processes_stops_a_run_with_loader_processes(workspace, kind):
+def test_sigterm_to_all_processes_stops_a_run_with_loader_processes(workspace):
     process = ending_runs.start_until_due(
-        ending_runs.spec_of(workspace, kind, "nothing", ranks=(1,), epochs=100000))
+        ending_runs.spec_of(workspace, "nothing", ranks=(1,), epochs=100000))
     ending_runs.terminate_all(workspace)
     said = ending_runs.terminal(process)
     assert ending_runs.assert_saved(workspace, "stopped")["restarts"] == [], said
@@ -46,7 +44,7 @@ def test_sigterm_to_all_processes_stops_a_run_with_loader_processes(workspace, k
 
 
 def test_a_users_mpi_job_tries_an_own_loop_again(workspace):
-    spec = ending_runs.spec_of(workspace, "own", "once", ranks=(2,))
+    spec = ending_runs.spec_of(workspace, "once", ranks=(2,))
     result = ending_runs.under_mpirun(spec)
     assert not harness.complete(workspace / "run", result), own_runs.explain(spec, result)
     assert "OSError: [Errno 5] Input/output error (ending_job.py:" in result.stderr
@@ -56,7 +54,7 @@ def test_a_users_mpi_job_tries_an_own_loop_again(workspace):
 
 def test_a_stop_ends_a_script_that_hangs(workspace):
     process = ending_runs.start_until_due(
-        ending_runs.spec_of(workspace, "earlier", "thread", ranks=(1,)))
+        ending_runs.spec_of(workspace, "thread", ranks=(1,)))
     harness.viaduct("stop", workspace / "run")
     said = ending_runs.terminal(process)
     assert process.returncode == 0, said
@@ -66,9 +64,10 @@ def test_a_stop_ends_a_script_that_hangs(workspace):
 
 # ---- with a C trainer, which starts faster ----
 def trainer_spec(folder, before, **top):
-    script = folder / "train.py"
-    script.write_text(f"import os\n{before}\n"
+    script = folder / "train"
+    script.write_text(f"#!/usr/bin/env python3\nimport os\n{before}\n"
                       f"os.execv({str(harness.driver('own_trainer'))!r}, ['trainer'])\n")
+    script.chmod(0o755)
     train = {"steps": 1000000, "batch": 64, "lanes": 4, "optimizer": {"name": "sgd", "lr": 0.1}}
     return own_runs.write_spec(folder, script, ranks=(1,), parallel=None, train=train, **top)
 

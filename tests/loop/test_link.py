@@ -2,6 +2,7 @@
 import json
 import os
 import signal
+import sys
 from pathlib import Path
 
 import harness
@@ -142,13 +143,16 @@ def test_a_failure_ends_the_job_after_the_sites_have_saved(workspace):
     assert all((job.run / "ckpt" / site / "step-00000005/manifest.json").exists() for site in "ab")
 
 
-def test_a_link_in_a_run_of_the_earlier_interface_is_refused(workspace):
+def test_a_link_in_a_run_with_lanes_is_refused(workspace):
     job = Job(workspace, ranks=(1,), parallel="absent", train={"steps": 4, "batch": 8})
+    spec = json.loads(job.spec.read_text())
+    spec["worker"].update(program=sys.executable, args=[spec["worker"]["program"]])
+    job.spec.write_text(json.dumps(spec))
     result = harness.run(job.spec, job.run)
     assert result.returncode == 3 and "the spec lacks `parallel: script`" in result.stderr
 
 
-def test_the_earlier_interface_in_an_own_loop_run_is_refused(workspace):
+def test_a_trainer_with_lanes_in_an_own_loop_run_is_refused(workspace):
     job = Job(workspace, ranks=(1,), worker={"program": str(harness.driver("own_trainer"))})
     result = harness.run(job.spec, job.run)
     assert result.returncode == 3 and "the spec has `parallel: script`" in result.stderr

@@ -247,10 +247,14 @@ def spec_with(folder, layer="", seed="run.rank", last="optimizer.zero_grad()", *
     ({"layer": "torch.nn.SyncBatchNorm(2)"}, "'1' is a SyncBatchNorm"),
     ({"last": "if run.rank and step == 2: break"}, "site b calls run.leave() in step 4"),
     ({"train": {"steps": 9}, "ranks": [1]}, "steps of the spec is 9, but the script trains 6"),
-    ({"parallel": None, "ranks": [1]}, "needs the line `parallel: script`"),
 ])
 def test_a_run_refuses(workspace, forked, mistake, words):
     assert words in own_runs.failed(spec_with(workspace, **mistake))
+
+
+def test_a_spec_without_the_mode_is_refused(workspace):
+    result = own_runs.run(spec_with(workspace, parallel=None, ranks=[1]))
+    assert result.returncode == 2 and "a Python program needs" in result.stderr, result.stderr
 
 
 def test_gradients_that_are_never_zeroed_survive_a_kill(workspace, forked):

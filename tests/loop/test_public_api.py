@@ -9,12 +9,11 @@ import viaduct
 from viaduct import adapter
 from viaduct.loop.data.loader import Loader
 
-# The other methods of these classes are called by the run, or by the Trainer.
-ONLY = {"Loader": {"__iter__", "__len__", "epoch", "enumerate", "has_next"}, "TrainerCallback": ()}
+# The other methods of this class are called by the run.
+ONLY = {"Loader": {"__iter__", "__len__", "epoch", "enumerate", "has_next"}}
 MADE_BY_VIADUCT = {"Run", "Loader"}
 # They are read without the seconds that importing their framework takes.
-UNIMPORTED = {"Accelerator": ("viaduct.integrations.huggingface.accelerator", "Alone"),
-              "TrainerCallback": ("viaduct.huggingface", "TrainerCallback")}
+UNIMPORTED = {"Accelerator": ("viaduct.integrations.huggingface.accelerator", "Alone")}
 
 
 def definition(body, name):
@@ -55,7 +54,7 @@ def faults_of(node):
         if not each.annotation or re.search(r"\bAny\b", ast.unparse(each.annotation)):
             yield f"no exact type of {each.arg}"
     result = ast.unparse(node.returns) if node.returns else "Any"
-    if result == "Any" and node.name != "join":     # its overloads have the types
+    if result == "Any":
         yield "no exact result"
     if (result != "None") != bool(sections.keys() & {"Returns", "Yields"}):
         yield "another result"

@@ -43,7 +43,7 @@ def test_a_counter_that_acts_only_after_the_rehearsal_is_found(workspace, words,
 
 
 @pytest.mark.parametrize(("args", "top", "words"), [
-    ((), {"parallel": None}, "lacks `parallel: script`"), (("--steps", 2), {}, "at least 3"),
+    ((), {"parallel": None}, "Python program needs"), (("--steps", 2), {}, "at least 3"),
     ((), {"parallel": "torchrun"}, "Set `parallel: script` in the spec")])
 def test_what_cannot_be_rehearsed_is_refused(workspace, args, top, words):
     result = rehearse(workspace, "", *args, **top)

@@ -1,9 +1,7 @@
 """Ranks and starts with other data, versions or settings are told of, and healthy ones are not."""
-import json
 import os
 import random
 import shutil
-import sys
 import time
 from pathlib import Path
 
@@ -16,8 +14,7 @@ from readers import Host
 from torch.utils.data import DataLoader, DistributedSampler
 
 import viaduct
-from viaduct.checks.same import SameData
-from viaduct.consistency import data_survey, first_values, forked_call
+from viaduct.consistency import data_survey, forked_call
 from viaduct.consistency.metric_names import MetricNames
 from viaduct.errors import ViaductError
 from viaduct.loop.checks import own_data
@@ -117,15 +114,6 @@ def test_a_later_shard_with_other_rows_shows():
     assert survey(None) == survey(None) != survey(2)
 
 
-def test_other_data_in_each_epoch_are_no_mistake():
-    for second, varies in ((0, False), (1, True)):
-        told = []
-        same = SameData(lambda _, text, told=told: told.append(text))
-        for epoch, offset in enumerate([0, second, 2]):
-            same.loader(Data(lambda data, i: i + data.offset, offset=offset), None, epoch)
-        assert told[1:] == ["varies=1"] * varies
-
-
 def told_of(loader, world_size=2, **named):
     told = {}
     own_data.tell(told.__setitem__, "loader", loader, {"loader": loader, **named}, world_size)
@@ -168,37 +156,6 @@ def test_worker_init_fn_reaches_the_scripts_data_set():
     assert [batch.tolist() for batch in loader] == [[0, 2, 4, 6]]
 
 
-def settings_told(named, rates, resumed=True):
-    """rates: that the optimizer has in the first steps."""
-    told, optimizer = [], named.pop("optimizer")
-    first = first_values.FirstValues(lambda _, text: told.extend(text.split()), resumed,
-                                     [optimizer.param_groups], named)
-    for step, rate in enumerate(rates):
-        optimizer.param_groups[0]["lr"] = rate
-        first.step(step, [optimizer])
-    return told
-
-
-def sgd():
-    return torch.optim.SGD([torch.nn.Parameter(torch.ones(1))], lr=0.5)
-
-
-def test_a_rate_that_the_loop_assigns_is_not_told():
-    assert "optimizer.lr=0.5" in settings_told({"optimizer": sgd()}, [0.1, 0.1])
-    assert "optimizer.lr=0.5" not in settings_told({"optimizer": sgd()}, [0.5, 0.5])
-    assert "optimizer.lr=0.5" not in settings_told({"optimizer": sgd()}, [0.2, 0.1])
-
-
-def test_schedules_and_values_from_arguments_are_told(monkeypatch):
-    monkeypatch.setattr(sys, "argv", ["train.py", "--temperature=2.5"])
-    optimizer = sgd()
-    named = {"optimizer": optimizer, "my": {"temperature": 2.5, "began": time.time()},
-             "schedule": torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 20).state_dict()}
-    told = settings_told(named, [0.2, 0.1])
-    assert {"schedule.T_max=20", "my.temperature=2.5"} <= set(told)
-    assert not any("began" in word for word in told)
-
-
 def test_metric_names_stay_apart_and_a_lost_one_is_told():
     told, recorded = [], []
 
@@ -225,10 +182,6 @@ def test_a_valid_metric_name_is_never_changed():
 # ---- in runs ----
 def notices(spec):
     return {each["kind"]: each["text"] for each in harness.report(spec.parent / "run")["notices"]}
-
-
-def arguments(*words):
-    return f"worker.args={json.dumps(words)}"
 
 
 def test_sites_that_differ_are_named(workspace, forked):
@@ -258,19 +211,3 @@ def test_own_loaders_that_differ_and_idle_settings_are_named(workspace, forked):
     assert "train.seed is 5" in told["script_seed_counts"]
     for text in ("lookahead of run.loader", "one worker process instead of 2"):
         assert any(text in each["text"] for each in report["notices"])
-
-
-def test_a_resume_with_lanes_refuses_more_samples_and_tells_which_rate_counts(workspace, forked):
-    top = {"parallel": "auto", "train": {"steps": 4, "batch": 4, "lanes": 1}}
-    spec = own_runs.write_spec(workspace, SCRIPT, 0.1, 16, ranks=[1], **top)
-    assert own_runs.completed(spec)["notices"] == []
-    resume = ["--resume", "train.steps=8"]
-
-    refused = own_runs.run(spec, *resume, arguments(0.1, 20))
-    assert refused.returncode == 2, refused.stderr
-    assert "20" in refused.stderr and "16" in refused.stderr
-    assert harness.report(workspace / "run")["status"] == "completed"
-
-    assert own_runs.completed(spec, *resume, arguments(0.01, 16))["steps"] == 8
-    assert sorted(notices(spec)) == ["saved_value_counts"]
-    assert "optimizer.lr 0.01 instead of 0.1" in notices(spec)["saved_value_counts"]

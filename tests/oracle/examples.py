@@ -27,15 +27,7 @@ SHORT = {       # what cuts the script short, and what it prints at its end (a m
              r"Debian package: bash-doc\nDescription:(?s:.)"),
 }
 MODEL = re.search(r'^MODEL = "(.*?)"', (ROOT / "jobs/examples/lora/train.py").read_text(), re.MULTILINE).group(1)
-EARLIER_SPEC = f"""viaduct: v1
-name: earlier
-worker: {{program: train.py}}
-train: {{steps: {STEPS}, batch: 16, lanes: 2}}
-sites: [{{name: onprem, via: local, ranks: 1}}, {{name: cloud, via: local, ranks: 1}}]
-export: null
-"""
 SLOW = "worker-reduce:slow:1000"
-ONE_SITE = ("sites=[{name: onprem, via: local, ranks: 2}]", "checkpoint.replicas=1")
 
 
 def small_model(folder):
@@ -72,15 +64,8 @@ def train(name, job, directory, printed, *settings):
     return job, settings, report(directory).get("weights_sha256")
 
 
-def try_earlier_interface(folder):
-    folder.mkdir()
-    shutil.copy(ROOT / "tests/oracle/examples_earlier.py", folder / "train.py")
-    (folder / "spec.yaml").write_text(EARLIER_SPEC)
-    return train("the earlier interface", folder / "spec.yaml", folder / "run", f"after the loop: {STEPS} steps")
-
-
-def kill_a_rank(title, directory, job, settings, wanted, *more):
-    running = start(job, directory, *settings, *more, failpoint=SLOW)
+def kill_a_rank(title, directory, job, settings, wanted):
+    running = start(job, directory, *settings, failpoint=SLOW)
     wait_for(lambda: step_of(directory) >= 3, story=directory)
     os.kill(max(script_ranks(directory, "train.py")), signal.SIGKILL)
     hurry(directory, SLOW)
@@ -134,9 +119,6 @@ def main():
                 kill_a_rank("gpt: the same weights where a rank is killed", Path(directory) / "killed", *trained)
             if name == "lora":
                 load_adapter(Path(directory) / name / "run/export/float", model)
-        os.environ["PATH"] = small
-        kill_a_rank("the same weights at one site, where a rank is killed", Path(directory) / "one",
-                    *try_earlier_interface(Path(directory) / "earlier"), *ONE_SITE)
     finish()
 
 

@@ -1,7 +1,6 @@
 """The export stage for models of PyTorch scripts. Prints TAP.
 
-A script trains alone for a second; a driver writes its weights as a run's checkpoint; `viaduct export` starts the script again. Whole runs with such
-scripts are in tests/e2e.
+A script trains for a second, and the export starts it again.
 """
 import functools
 import json
@@ -24,50 +23,22 @@ from harness import ROOT, events, finish, skip, test, viaduct, workspace
 from loop import forks
 
 os.environ["USE_HUB_KERNELS"] = "NO"        # of transformers: nothing is fetched
-DRIVER = ROOT / "build/release/tests/oracle/script_driver"
 viaduct = functools.partial(viaduct, timeout=300)      # torch alone takes seconds to import
 SCRIPTS = ROOT / "tests/oracle/scripts"
-FRESH = dict(os.environ)        # for scripts whose memory is measured
 PACKAGE = {"PYTHONPATH": str(ROOT / "python"), "VIADUCT_LIBRARY": str(ROOT / "libviaduct.so")}
-NAMES = {torch.float32: "fp32", torch.bfloat16: "bf16", torch.float16: "fp16", torch.int64: "int64"}
 
 
-def checkpoint(run, state, step):
-    """state: what state_dict() gave; tied weights are known by their memory."""
-    lines, data, first = [], b"", {}
-    for i, (name, t) in enumerate(state.items()):
-        alias, integer = first.setdefault(t.data_ptr(), i), not t.is_floating_point()
-        dims = [*t.shape, t.element_size()] if integer else list(t.shape)
-        state_kind = integer or "running" in name
-        lines.append(" ".join(map(str, [name, 2 if state_kind else 1, int(state_kind), NAMES[t.dtype], alias + 1 if alias != i else 0, len(dims), *dims])))
-        if alias == i:
-            flat = t.reshape(-1).view(torch.uint8).float() if integer else t.float()
-            data += flat.numpy().astype("<f4").tobytes()
-    lines.append("viaduct.schedule 2 1 fp32 0 1 100")
-    data += bytes(400)
-    folder = run / f"ckpt/one/step-{step:08d}"
-    subprocess.run([DRIVER, folder, str(step)], input="\n".join(lines).encode() + b"\n\n" + data, check=True)
-    return folder
+def write_spec(w, name, script, *args, **export):
+    spec = {"viaduct": "v1", "name": name, "parallel": "script", "worker": {"program": str(SCRIPTS / f"{script}.py"), "args": [str(w / f"{name}.pt"), *args]},
+            "export": export or None, "sites": [{"name": "one", "via": "local", "ranks": 1}]}
+    (w / f"{name}.yaml").write_text(json.dumps(spec))
+    return w / f"{name}.yaml"
 
 
-def fit(w, script, *words):
-    """Weights of the script after it has trained alone."""
-    out = w / f"{script}{''.join(words)}.pt"
-    subprocess.run(["python3", SCRIPTS / f"{script}.py", "fit", out, *words], env=os.environ | PACKAGE, check=True, capture_output=True)
-    return torch.load(out)
-
-
-def make_run(w, name, state, script, args=(), step=10, **export):
-    run = w / name
-    (run / "state").mkdir(parents=True)
-    (run / "log").mkdir()
-    (run / "state/job").write_text("00112233aabbccdd\n")
-    checkpoint(run, state, step)
-    spec = {"viaduct": "v1", "name": name, "worker": {"program": str(SCRIPTS / f"{script}.py"), "args": list(args)},
-            "train": {"steps": step, "batch": 32}, "export": export or None, "sites": [{"name": "one", "via": "local", "ranks": 1}]}
-    (run / "spec.yaml").write_text(json.dumps(spec))
-    (run / "report.json").write_text(json.dumps({"name": name, "status": "completed"}))
-    return run
+def train(w, name, script, *args, **export):
+    """Returns the run directory, the finished command, and what the script has saved."""
+    p = viaduct("run", write_spec(w, name, script, *args, **export), "--dir", w / name)
+    return w / name, p, torch.load(w / f"{name}.pt") if (w / f"{name}.pt").exists() else None
 
 
 def result_of(run):
@@ -83,10 +54,8 @@ def operators(path):
 
 
 def classifier(w):
-    weights = fit(w, "classifier")
-    run = make_run(w, "classifier", weights, "classifier", to=["onnx", "safetensors", "triton"], quantize={"images": 128}, gate={"max_drop": 0.05},
-                   registry=str(w / "models"))
-    p = viaduct("export", run, "--json")
+    run, p, weights = train(w, "classifier", "classifier", to=["onnx", "safetensors", "triton"], quantize={"images": 128}, gate={"max_drop": 0.05},
+                            registry=str(w / "models"))
     files = ["float/model.onnx", "float/model.safetensors", "quantized/model.onnx", "triton/classifier/1/model.onnx", "triton/classifier/config.pbtxt",
              "serving/Dockerfile", "card/model-card.md", "card/model-card.html", "result.json"]
     missing = [f for f in files if not (run / "export" / f).is_file()]
@@ -113,7 +82,7 @@ def classifier(w):
     test("a registry of an earlier version is brought up to date", p.returncode == 0 and "classifier" in p.stdout, p.stderr)
 
     before = {f: (export / f).read_bytes() for f in files[:3]}
-    killed = viaduct("export", "--run", run, "--site", "one", "--step", 10, "--generation", 1, "--attempt", 1,        # as an agent starts it
+    killed = viaduct("export", "--run", run, "--site", "one", "--step", 48, "--generation", 1, "--attempt", 1,        # as an agent starts it
                      env={**os.environ, "VIADUCT_FAILPOINT": "export-rename:kill:2"})
     p = viaduct("export", run, "export.gate.max_drop=-1")
     after, result = {f: (export / f).read_bytes() for f in files[:2]}, result_of(run)
@@ -125,9 +94,7 @@ def classifier(w):
 
 
 def language_models(w):
-    weights = fit(w, "language")
-    run = make_run(w, "language", weights, "language", to=["onnx", "safetensors"], quantize={"images": 64}, gate={"max_drop": 0.5})
-    p = viaduct("export", run)
+    run, p, weights = train(w, "language", "language", to=["onnx", "safetensors"], quantize={"images": 64}, gate={"max_drop": 0.5})
     result = result_of(run) if p.returncode == 0 else {}
     test("a language model with a tied embedding is judged by its loss", p.returncode == 0 and result["eval_loss"] < 1 and result["export"]["gate"]["passed"],
          f"{p.stderr[-3000:]} {result}")
@@ -140,9 +107,7 @@ def language_models(w):
     except ImportError as why:
         skip("a transformers model becomes a folder for from_pretrained", why)
         return
-    weights = fit(w, "language", "gpt2")
-    run = make_run(w, "gpt2", {k: v.bfloat16() for k, v in weights.items()}, "language", ["gpt2"], to=["onnx", "safetensors"])
-    p = viaduct("export", run)
+    run, p, _ = train(w, "gpt2", "language", "gpt2", to=["onnx", "safetensors"])
     if not test("a transformers model is exported", p.returncode == 0, p.stderr[-3000:]):
         return
     model = AutoModelForCausalLM.from_pretrained(run / "export/float").eval()
@@ -155,61 +120,23 @@ def language_models(w):
 
 
 def split_model(w):
-    weights, loss = fit(w, "split", "8")
-    run = make_run(w, "split", weights, "split", ["8"], to=["onnx", "safetensors"])
-    p = viaduct("export", run)
+    run, p, loss = train(w, "split", "split", to=["onnx", "safetensors"])
     test("a model under FSDP and tensor parallelism is loaded, written as ONNX and evaluated",
          p.returncode == 0 and abs(result_of(run)["eval_loss"] - loss) < 1e-5, p.stderr[-3000:])
 
 
-def split_plan(w):
-    """The weights take 134 MB, and so do the gradients and the sum of a lane."""
-    job, width = w / "split.yaml", 1448
-    job.write_text(json.dumps({
-        "viaduct": "v1", "name": "split", "train": {"steps": 4, "batch": 16, "lanes": 2},
-        "worker": {"program": str(SCRIPTS / "split.py"), "args": [str(width)]},
-        "sites": [{"name": "one", "via": "slurm", "ranks": 8, "gpus": 8}]}))
-    ends = [viaduct("plan", job, "--gpu-memory", 80, "--json", *more, env=FRESH)
-            for more in (["parallel={shard: 4, tensor: 2}"], ["train.lanes=8", "train.batch=64"])]
-    split, whole = (json.loads(p.stdout or "{}") for p in ends)
-    parameters = 16 * width * (width + 1) + 10 * width
-    if not test("plan measures a model over 8 ranks", split.get("parameters") == parameters
-                and "exclude their communication" in str(split["reasons"])
-                and "raise train.lanes" not in str(split["reasons"]), ends[0]):
-        return
-    saved = [p["sites"][0]["gpus"]["needed_bytes"] / (4 * parameters) for p in (whole, split)]
-    test("... whose GPUs hold an eighth of it", 2.3 < saved[0] - saved[1] < 4, saved)
-
-
 def whole_run(w):
-    """With the servers' phase `prune`: it works on any tensors."""
-    job = w / "job.yaml"
-    worker = {"program": str(SCRIPTS / "classifier.py"), "args": ["killed", str(w / "killed")]}
-    spec = {"viaduct": "v1", "name": "pruned", "worker": worker, "train": {"steps": 48, "batch": 32, "lanes": 2},
-            "sites": [{"name": "one", "via": "local", "ranks": 1}], "export": {"prune": {"sparsity": 0.5, "epochs": 1}, "to": ["onnx", "safetensors"], "gate": {"max_total_drop": 0.2}}}
-    job.write_text(json.dumps(spec))
-    p = viaduct("run", job, "--dir", w / "pruned")
-    if not test("a script trains, is pruned and exported in one run", p.returncode == 0, f"{p.stderr[-3000:]}"):
+    run, p, _ = train(w, "killed", "classifier", "killed", to=["onnx", "safetensors"])
+    if not test("a script trains and is exported in one run", p.returncode == 0, f"{p.stderr[-3000:]}"):
         return
-    asked = [e for e in events(w / "pruned") if e["event"] == "export failed"]
+    asked = [e for e in events(run) if e["event"] == "export failed"]
     test("... although its script was killed during the export: it is started again", len(asked) == 1 and "signal 9" in str(asked), asked)
-    told = events(w / "pruned", "exported")
+    told = events(run, "exported")
     test("... and the event has none of the script's output", [e["text"] for e in told] == ["ended with code 0"], told)
-    report = json.loads((w / "pruned/report.json").read_text())
-    weights = load_file(w / "pruned/export/float/model.safetensors")
-    kept = load_file(w / "pruned/export/trained/model.safetensors")
-    test("its head is spared, and the model before pruning is kept",
-         weights["head.weight"].all() and kept["conv2.weight"].all()
-         and report["export"]["served"]["trained_score"] == report["final"]["eval_accuracy"], report["export"])
-    matrices = [weights["conv1.weight"], weights["conv2.weight"]]
-    zeros = sum(int((t == 0).sum()) for t in matrices) / sum(t.numel() for t in matrices)
-    test("half of its weights are zero, and both models were measured", abs(zeros - 0.5) < 0.01 and abs(report["export"]["float"]["sparsity"] - zeros) < 1e-9
-         and report["final"]["eval_accuracy"] > 0.9 and report["export"]["float"]["accuracy"] > 0.8, f"{zeros} {report['final']} {report['export']}")
 
     (w / "lacking").mkdir()
     (w / "lacking/sitecustomize.py").write_text("import importlib.util as u\nfind = u.find_spec\nu.find_spec = lambda n, p=None: None if n == 'onnx' else find(n, p)\n")
-    job.write_text(json.dumps({**spec, "worker": {**spec["worker"], "env": {"PYTHONPATH": str(w / "lacking")}}}))
-    p = viaduct("run", job, "--dir", w / "lacks", env={**os.environ, "TEST_SITECUSTOMIZE": "1"})
+    p = viaduct("run", w / "killed.yaml", "--dir", w / "lacks", f"worker.env.PYTHONPATH={w / 'lacking'}", env={**os.environ, "TEST_SITECUSTOMIZE": "1"})
     steps = (w / "lacks/metrics.jsonl").read_text() if (w / "lacks/metrics.jsonl").exists() else ""
     test("a missing package ends the run before its first step, with the command that installs it", p.returncode == 3 and "-m pip install onnx" in p.stderr
          and not steps, f"{p.returncode} {p.stderr[-2000:]} {steps[:300]}")
@@ -225,22 +152,23 @@ def errors(w):
     p = subprocess.run(["python3", w / "airy.py"], env=os.environ | PACKAGE, capture_output=True, text=True)
     test("an operator that ONNX lacks is named",
          re.search("cannot be written as ONNX: .*airy_ai", p.stderr), p.stderr[-3000:])
-    run = make_run(w, "broken", fit(w, "classifier", "again"), "classifier", ["broken"], to=["onnx"])
-    p = viaduct("export", run)
+    run, _, _ = train(w, "broken", "classifier")
+    broken = {**os.environ, "BROKEN": "1"}
+    p = viaduct("export", run, "export.to=[onnx]", env=broken)
     test("an exception of the script is told with its line", p.returncode == 3 and "NameError: name 'loss' is not defined (classifier.py:" in p.stderr
-         and "must not need the loop's variables" in p.stderr and not (run / "export/float").exists(), p.stderr[-3000:])
-    p = viaduct("export", run, "export.to=[safetensors]")
-    test("its safetensors needs no script", p.returncode == 0 and (run / "export/float/model.safetensors").is_file() and "could not evaluate it: NameError" in p.stderr,
+         and "the script runs once more" in p.stderr and not (run / "export/float").exists(), p.stderr[-3000:])
+    p = viaduct("export", run, "export.to=[safetensors]", env=broken)
+    test("its safetensors needs no script", p.returncode == 0 and (run / "export/float/model.safetensors").is_file() and "could not evaluate it or export the other modules: NameError" in p.stderr,
          p.stderr[-3000:])
     p = viaduct("export", run, "export.to=[safetensors]", env={**os.environ, "LONG_ERROR": "1"})
     test("a long error becomes one line that ends with a whole word",
-         re.search(r"evaluate it: ValueError: (a |sentence )+\.\.\.\n", p.stderr), p.stderr[-3000:])
+         re.search(r"other modules: ValueError: (a |sentence )+\.\.\.\n", p.stderr), p.stderr[-3000:])
 
 
-LOADED = ("transformers.trainer", "transformers.models.gpt2.modeling_gpt2", "warm_onnx")
+LOADED = ("transformers.trainer", "transformers.models.gpt2.modeling_gpt2", "warm_onnx", "warm_loop")
 with forks.path(*LOADED) as path, workspace() as w, ThreadPoolExecutor(2) as pool:
     os.environ["PATH"] = path
-    scenarios = [pool.submit(f, Path(w)) for f in (classifier, language_models, split_model, split_plan, whole_run, errors)]
+    scenarios = [pool.submit(f, Path(w)) for f in (classifier, language_models, split_model, whole_run, errors)]
     for scenario in scenarios:
         scenario.result()
 finish()

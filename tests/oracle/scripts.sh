@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# What comes after training for the model of a PyTorch script: the export stage over checkpoints as such scripts leave them. Prints TAP.
+# What comes after training for the model of a PyTorch script: the export stage. Prints TAP.
 set -u
 cd "$(dirname "$0")/../.." || exit 1
 bash tests/oracle/venv.sh >&2 || exit 1

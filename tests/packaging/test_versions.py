@@ -40,10 +40,11 @@ def test_a_run_whose_torch_cannot_export_ends_before_its_first_step(workspace, p
 def test_join_refuses_a_torch_that_cannot_train_only_in_a_run(package, monkeypatch):
     model = torch.nn.Linear(1, 1)
     monkeypatch.setattr(torch, "__version__", "2.0.1")
-    assert package.join(model, None, samples=8).step == 0
+    assert package.join(model).step == 0
     monkeypatch.setenv("VIADUCT_RUN", "/somewhere")
+    monkeypatch.setenv("VIADUCT_LOOP", "{}")
     with pytest.raises(RuntimeError, match=r"this is 2\.0\.1.*pip install 'torch>=2\.4'"):
-        package.join(model, None, samples=8)
+        package.join(model)
 
 
 def test_an_unsupported_torch_that_can_train_gets_a_warning():
@@ -54,16 +55,6 @@ def test_an_unsupported_torch_that_can_train_gets_a_warning():
 @pytest.mark.filterwarnings("error")
 def test_the_oldest_supported_versions_pass():
     VERSIONS["check_torch"](VERSIONS["TORCH"] + ".0", on_gpu=False)
-    VERSIONS["check_transformers"](VERSIONS["TRANSFORMERS"] + ".0")
-
-
-def test_the_callback_refuses_old_transformers_only_in_a_run(package, monkeypatch):
-    callback = package.TrainerCallback
-    monkeypatch.setattr(package.huggingface.transformers, "__version__", "5.2.0")
-    assert callback().run is None
-    monkeypatch.setenv("VIADUCT_RUN", "/somewhere")
-    with pytest.raises(RuntimeError, match=r"this is 5\.2\.0.*pip install 'transformers>=5\.3'"):
-        callback()
 
 
 def test_the_manual_states_these_versions():

@@ -8,7 +8,7 @@ import pytest
 # checker: a new file, an old file, the fault, what the checker prints about it
 FAULTS = {
     "ruff": ("tests/planted.py", "tests/prose.py", "print(undefined_name)\n", "F821"),
-    "mypy": ("python/viaduct/planted.py", "python/viaduct/run.py", 'PLANTED: int = "one"\n',
+    "mypy": ("python/viaduct/planted.py", "python/viaduct/library.py", 'PLANTED: int = "one"\n',
              "[assignment]"),
     "shellcheck": ("tests/planted.sh", "tests/deps.sh", "#!/bin/sh\nrm $1\n", "SC2086"),
     "clang-tidy": ("tests/unit/base/planted.c", "base/lanes.c",

@@ -205,12 +205,12 @@ def test_ci_runs_both_tiers_in_strict_mode(root, tmp_path, tier, recipe, closing
 
 
 def test_failed_install_is_a_failure(root, tmp_path):
-    for name in ("pins.sh", "constraints.txt", "oracle/venv.sh", "oracle/pytorch.sh"):
+    for name in ("pins.sh", "constraints.txt", "oracle/venv.sh", "oracle/scripts.sh"):
         (tmp_path / "tests" / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(root / "tests" / name, tmp_path / "tests" / name)
     env = {**os.environ, "CI": "", "PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(tmp_path),
            "TEST_RESULTS": str(tmp_path / "results.jsonl")}
-    done = subprocess.run([root / "tests/run.sh", tmp_path / "tests/oracle/pytorch.sh"], env=env,
+    done = subprocess.run([root / "tests/run.sh", tmp_path / "tests/oracle/scripts.sh"], env=env,
                           capture_output=True, text=True, check=False)
     assert "No matching distribution" in done.stdout or "ResolutionImpossible" in done.stdout
     assert (done.returncode, done.stdout.splitlines()[-1]) == (1, "0 passed, 1 failed, 0 skipped")

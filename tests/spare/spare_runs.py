@@ -23,7 +23,7 @@ class Job:
         spec.write_text(json.dumps({
             "viaduct": "v1", "name": "spare", "export": None,
             "worker": {"program": str(script), "args": ["--rate", "", "a b"], "env": env or {}},
-            "train": {"steps": 12, "batch": 8, "lanes": 2},
+            "parallel": "script",
             "sites": [{"name": "a", "via": "local", "ranks": ranks, "threads": 2}]}))
         self.process = harness.start(spec, self.directory, VIADUCT_SPARE=spare,
                                      TEST_QUICK_PYTHON="")

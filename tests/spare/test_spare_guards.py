@@ -15,6 +15,7 @@ cuda = types.SimpleNamespace(is_initialized=bool)
 distributed = types.SimpleNamespace(is_available=lambda: True, is_initialized=bool)
 default_generator = types.SimpleNamespace(seed=bool)
 get_rng_state = lambda: memoryview(b"")
+initial_seed = int
 """
 WAIT = NOTE + """
 import os, time, torch._dynamo

@@ -17,7 +17,8 @@ def shown(name):
         return [word for word in file.read().split("\\0") if word]
 
 def without_paths(variables):
-    own = ("VIADUCT_RUN", "VIADUCT_AGENT_SOCKET", "VIADUCT_SPARE")
+    own = ("VIADUCT_RUN", "VIADUCT_AGENT_SOCKET", "VIADUCT_SPARE", "MASTER_PORT",
+           "TORCHELASTIC_RUN_ID")
     return {name: value for name, value in variables if name not in own}
 
 compiler_is_loaded = "torch._dynamo.config" in sys.modules
@@ -38,18 +39,21 @@ assert not viaduct.adapter.launch().phase       # a fork, too, must find the sub
 model = torch.nn.Sequential(torch.nn.Linear(300, 300), torch.nn.Dropout(), torch.nn.Linear(300, 1))
 optimizer = torch.optim.AdamW(model.parameters())
 data = torch.randn(64, 300)
-run = viaduct.join(model, optimizer, samples=len(data))
+run = viaduct.join(model, state={"optimizer": optimizer})
 same.update(joined=without_paths(os.environ.items()), putenv=repr(os.putenv),
             error=viaduct.errors.ViaductError.__name__, compiler=torch._dynamo.__spec__.origin,
             finders=[type(finder).__name__ for finder in sys.meta_path])
 note(same=same, draws=draws, forked=compiler_is_loaded, parent=os.getppid())
 hold = os.path.join(os.path.dirname(__file__), f"hold-{os.environ['VIADUCT_INCARNATION']}")
-for x in run.loader(data, batch_size=4):
-    while run.step == 5 and os.path.exists(hold):
-        time.sleep(0.05)
-    model(x).square().mean().backward()
-    optimizer.step()
-    optimizer.zero_grad()
+loader = run.loader(data, batch_size=4)
+for _ in run.epochs(2):
+    for x in loader:
+        while run.step == 5 and os.path.exists(hold):
+            time.sleep(0.05)
+        model(x).square().mean().backward()
+        run.average()
+        optimizer.step()
+        optimizer.zero_grad()
 run.leave()
 """
 

@@ -1,4 +1,4 @@
-"""A small classifier of 8 x 8 pictures, with batch norm. `fit FILE`: trains alone, for tests that need weights. `killed FILE`: dies in its first export."""
+"""A small classifier of 8 x 8 pictures, with batch norm. Saves its weights in FILE, its first argument. `killed`: dies in its first export."""
 import os
 import signal
 import sys
@@ -34,19 +34,22 @@ torch.manual_seed(1)
 train, test, model = pictures(512, 1), pictures(1000, 2), Net()
 optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
 
-run = viaduct.join(model, optimizer, samples=len(train), epochs=3)
-for x, y in run.loader(train, batch_size=32):
-    F.cross_entropy(model(x), y).backward()
-    optimizer.step()
-    optimizer.zero_grad()
+run = viaduct.join(model, state={"optimizer": optimizer})
+run.export(eval=test)
 if os.environ.get("LONG_ERROR"):
     raise ValueError("a sentence\n" * 100)
-if "broken" in sys.argv:
+if os.environ.get("BROKEN"):
     print(loss)    # noqa: F821
-print("the last line of the script")
-if "killed" in sys.argv and os.environ.get("VIADUCT_PHASE") == "export" and not os.path.exists(sys.argv[2]):
-    open(sys.argv[2], "w").close()
+print("a line of the script")
+if "killed" in sys.argv and os.environ.get("VIADUCT_PHASE") == "export" and os.path.exists(sys.argv[1]):
+    os.remove(sys.argv[1])
     os.kill(os.getpid(), signal.SIGKILL)
-run.leave(eval=test)
-if "fit" in sys.argv:
-    torch.save(model.state_dict(), sys.argv[2])
+loader = run.loader(train, batch_size=32, shuffle=True)
+for _ in run.epochs(3):
+    for x, y in loader:
+        F.cross_entropy(model(x), y).backward()
+        run.average()
+        optimizer.step()
+        optimizer.zero_grad()
+torch.save(model.state_dict(), sys.argv[1])
+run.leave()

@@ -1,4 +1,4 @@
-"""Language models of a few thousand parameters that learn to count: `gpt2`, of transformers, or one with a tied embedding. `fit`: trains alone."""
+"""Language models of a few thousand parameters that learn to count: `gpt2`, of transformers, or one with a tied embedding. Saves its weights in FILE, its first argument."""
 import sys
 
 import torch
@@ -47,15 +47,18 @@ else:
 optimizer = torch.optim.AdamW(model.parameters(), lr=5e-3)
 train, test = Counting(320, 0), Counting(64, 1000)
 
-run = viaduct.join(model, optimizer, samples=len(train), epochs=4)
-for batch in run.loader(train, batch_size=16):
-    if HUGGING_FACE:
-        loss = model(**batch).loss
-    else:
-        loss = F.cross_entropy(model(batch[0]).flatten(0, 1), batch[1].flatten())
-    loss.backward()
-    optimizer.step()
-    optimizer.zero_grad()
-run.leave(eval=test)
-if "fit" in sys.argv:
-    torch.save(model.state_dict(), sys.argv[2])
+run = viaduct.join(model, state={"optimizer": optimizer})
+run.export(eval=test)
+loader = run.loader(train, batch_size=16, shuffle=True)
+for _ in run.epochs(4):
+    for batch in loader:
+        if HUGGING_FACE:
+            loss = model(**batch).loss
+        else:
+            loss = F.cross_entropy(model(batch[0]).flatten(0, 1), batch[1].flatten())
+        loss.backward()
+        run.average()
+        optimizer.step()
+        optimizer.zero_grad()
+torch.save(model.state_dict(), sys.argv[1])
+run.leave()

@@ -1,16 +1,16 @@
-"""A model with tied weights under FSDP and tensor parallelism, whatever the size of the mesh.
-Arguments: the width; `fit FILE` saves the first weights and their loss, without splitting."""
+"""A model with tied weights under FSDP and tensor parallelism. Saves its last loss in FILE, its argument."""
 import sys
 
 import torch
 import torch.nn.functional as F
 from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
 import viaduct
 
-WIDTH = int(sys.argv[-1])
+WIDTH = 8
 
 
 class Net(nn.Module):
@@ -26,13 +26,10 @@ class Net(nn.Module):
         return self.head(self.blocks(self.embed(x)))
 
 
-torch.manual_seed("fit" in sys.argv)        # the export must load other weights than it has
+torch.manual_seed(1)
 model, words = Net(), torch.arange(64) % 10
 data = torch.utils.data.TensorDataset(words, words)
-if "fit" in sys.argv:
-    torch.save((model.state_dict(), F.cross_entropy(model(words), words).item()), sys.argv[2])
-    sys.exit()
-mesh, policy = viaduct.mesh(), MixedPrecisionPolicy(reduce_dtype=torch.bfloat16)
+mesh, policy = init_device_mesh("cpu", (1, 1), mesh_dim_names=("shard", "tensor")), MixedPrecisionPolicy(reduce_dtype=torch.bfloat16)
 for block in model.blocks:
     parallelize_module(block, mesh["tensor"], {"0": ColwiseParallel(), "2": RowwiseParallel()})
 for part in (*model.blocks, model):
@@ -41,11 +38,15 @@ optimizer = torch.optim.AdamW(model.parameters())
 with torch.no_grad():
     model(words[:2])        # FSDP then keeps whole copies of the root's parameters
 
-run = viaduct.join(model, optimizer, samples=len(data))
-for x, y in run.loader(data, batch_size=8):
-    assert len(x) == 8 // mesh["shard"].size(), "the shards divide a lane of 8 samples"
-    F.cross_entropy(model(x), y).backward()
-    torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-    optimizer.step()
-    optimizer.zero_grad()
-run.leave(eval=data)
+run = viaduct.join(model, state={"optimizer": optimizer}, data_mesh=mesh["shard"])
+run.export(eval=data)
+loader = run.loader(data, batch_size=8)
+for _ in run.epochs(1):
+    for x, y in loader:
+        F.cross_entropy(model(x), y).backward()
+        run.average()
+        optimizer.step()
+        optimizer.zero_grad()
+run.leave()
+with torch.no_grad():
+    torch.save(F.cross_entropy(model(words), words).item(), sys.argv[1])

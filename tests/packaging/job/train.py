@@ -12,11 +12,14 @@ data = torch.utils.data.TensorDataset(inputs, inputs @ TRUE_WEIGHTS.T)
 model = torch.nn.Linear(2, 1, bias=False)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.3)
 
-run = viaduct.join(model, optimizer, samples=len(data))
-for x, y in run.loader(data, batch_size=8):
-    torch.nn.functional.mse_loss(model(x), y).backward()
-    optimizer.step()
-    optimizer.zero_grad()
+run = viaduct.join(model, state={"optimizer": optimizer})
+loader = run.loader(data, batch_size=8, shuffle=True)
+for _ in run.epochs(4):
+    for x, y in loader:
+        torch.nn.functional.mse_loss(model(x), y).backward()
+        run.average()
+        optimizer.step()
+        optimizer.zero_grad()
 run.leave()
 
 assert torch.allclose(model.weight, TRUE_WEIGHTS, atol=0.01), model.weight
