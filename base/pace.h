@@ -33,7 +33,7 @@ struct outer_step {
 };
 /* Short rounds are those of a new model, whose changes are large: a long memory of them made
  * training diverge. So rounds of fewer than 10 steps have half the momentum, 0.7 and 0.6 becoming
- * 0.9 and 0.3. python/viaduct/local.py has the same rule. */
+ * 0.9 and 0.3. common/local_steps/outer.py has the same rule. */
 #define SHORT_ROUND_STEPS 10
 static inline struct outer_step outer_of_round(struct outer_step o, uint64_t steps)
 {

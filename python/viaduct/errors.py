@@ -25,8 +25,6 @@ FAULTY_SITE = -8    # coordinator/core_errors.c
 MAY_PASS, UNKNOWN_CAUSE = -7, -11       # coordinator/core_errors.c
 TEXT_MAX = 400      # characters; the rank's name and the script's line must fit into a message too
 EXIT_AGAIN = 75     # tells the agent that the process is to be started again
-OWN_LOOP = ("The new interface, viaduct.join(model, state=...), trains such a script as written: "
-            "see docs/manual/pytorch.md.")
 # In the texts of libviaduct, PyTorch, cuBLAS, cuDNN and Triton. Their types do not tell.
 GPU_FAULTS = ("CUDA error", "CUDA driver error", "CUDNN_STATUS_EXECUTION_FAILED", "Error [CUDA]")
 GPU_MISTAKES = ("device-side assert triggered", "out of memory", "ALLOC_FAILED")

@@ -1,6 +1,5 @@
 """Viaduct changes nothing in PyTorch or a framework, except for the names in this table.
 
-Only the earlier interface has hooks of its own, in listen.py and checks/.
 tests/world/test_patches.py checks that each row names a test, and that no other module patches.
 """
 from __future__ import annotations

@@ -44,12 +44,3 @@ def check_torch(version: str, on_gpu: bool) -> None:
     if older(version, "2.1") and not on_gpu:        # it lacks torch.backends.cpu
         raise RuntimeError(text)
     warnings.warn(f"{text}. The run goes on, but this version is not tested.", stacklevel=3)
-
-
-def check_transformers(version: str) -> None:
-    if older(version, TRANSFORMERS):
-        python = " That needs Python 3.10 or newer." if sys.version_info < (3, 10) else ""
-        raise RuntimeError(
-            f"viaduct.TrainerCallback needs transformers {TRANSFORMERS} or newer; this is "
-            f"{version}. {upgrade('transformers', TRANSFORMERS)}.{python} Or write the loop "
-            "yourself, with viaduct.join.")

@@ -9,7 +9,6 @@ import pytest
 from viaduct import patches
 
 PYTHON = {"sys", "tempfile", "threading", "weakref", "operator", "typing"}      # its own settings
-OF_EARLIER_INTERFACE = {"listen.py", "checks/randomness.py"}
 
 
 def targets_of(node):
@@ -42,7 +41,7 @@ def test_the_search_finds_a_patch(source, count):
 def test_no_other_module_patches(root):
     package = root / "python/viaduct"
     assert {str(path.relative_to(package)) for path in package.rglob("*.py")
-            if changes_of_imported_names(path.read_text())} == OF_EARLIER_INTERFACE
+            if changes_of_imported_names(path.read_text())} == set()
 
 
 def test_each_patch_names_a_test(root):

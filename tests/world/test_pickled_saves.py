@@ -518,8 +518,3 @@ def test_a_pruned_copy_is_no_problem_of_the_save(tmp_path, monkeypatch, fails):
     assert first_save.problem_unless_pruned(tmp_path, {"pruned": "none"}) == "damaged"
     for _ in range(2):      # while it is read, and before
         assert first_save.problem_unless_pruned(tmp_path, {"pruned": "blob"}) is None
-
-
-def test_the_earlier_name_of_a_moved_module_works():
-    from viaduct.loop.checkpoint import room
-    assert room.spare_bytes(None, 1) >= 0

@@ -110,7 +110,7 @@ def default_inputs(model: torch.nn.Module, batch: Batch) -> Inputs:
     if isinstance(batch, (tuple, list)) and batch:
         return tuple(batch[:-1]) if len(batch) > 1 else tuple(batch)
     raise ExportError(f"a batch is a {type(batch).__name__}; say how your loop calls the model: "
-                      "run.leave(inputs=lambda batch: (batch.x,))")
+                      "run.export(inputs=lambda batch: (batch.x,))")
 
 
 def values_of(given: Inputs) -> Tensors:

@@ -105,7 +105,7 @@ class Windows:
     def __init__(self, path: Path, text: Text | None) -> None:
         if text is None:
             raise ExportError("llama.cpp is judged on text, so GGUF needs the model's tokenizer: "
-                              "run.leave(tokenizer=tokenizer)")
+                              "run.export(tokenizer=tokenizer)")
         listed = run_tool("llama-tokenize", [llama("llama-tokenize"), "-m", str(path), "-f",
                                              str(text.path), "--ids", "--no-escape",
                                              "--no-parse-special", "--log-disable"])

@@ -238,4 +238,5 @@ def write_onnx(module: Outputs, example: Tensors, path: str, bound: float = BOUN
         except Exception as e:       # every stage of the exporter raises classes of its own
             reason = str(e) if isinstance(e, ExportError) else cause_of(e)
     raise ExportError(f"the model cannot be written as ONNX: {reason}. Give an equal module "
-                      "that can: run.leave(module=...). Or export without: export.to=[safetensors]")
+                      "that can: run.export(module=...). Or export without: "
+                      "export.to=[safetensors]")

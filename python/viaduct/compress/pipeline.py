@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 JUDGED = 2048                   # training samples for the gate when there is no evaluation data
 MERGE_BOUND = 1e-3              # of the merged model's output, as a share of the largest value
 SERVED_FIRST = ("gguf", "compressed-tensors", "onnx")       # as export/verdict.c prefers them
-NO_TEXT = "gguf needs a language model and its tokenizer: run.leave(tokenizer=tokenizer)"
+NO_TEXT = "gguf needs a language model and its tokenizer: run.export(tokenizer=tokenizer)"
 
 
 class DivergedError(ExportError):
@@ -159,8 +159,7 @@ class Pipeline:
                                       for batch in self._judged_data()), self.example)
             self._score_references()
         except Exception as why:        # also of the framework, the collator or the model
-            say("the trainer's evaluation data is not used: "
-                + str(why).replace("run.leave(", "run.export("))
+            say(f"the trainer's evaluation data is not used: {why}")
             work.eval = self.questions = self.references = None
             self.speeds.clear()
             shutil.rmtree(self.top / "evaluation", ignore_errors=True)

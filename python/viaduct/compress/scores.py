@@ -91,7 +91,7 @@ def _classify(output: torch.Tensor, target: torch.Tensor | None, shifted: bool) 
         shape = "nothing" if target is None else f"{target.dtype} {list(target.shape)}"
         raise ExportError(
             f"cannot judge an output {list(output.shape)} by a target {shape}; say how: "
-            "run.leave(eval=data, metric=lambda output, batch: score_of_each_sample), where a "
+            "run.export(eval=data, metric=lambda output, batch: score_of_each_sample), where a "
             "higher score is better") from None
 
 

@@ -22,7 +22,7 @@ from . import wishes
 from .channels import size_of
 from .export import StudentExport
 from .recover import Lesson, batches_of_pass, recover
-from .script import Script, in_these_words
+from .script import Script
 from .student import cuts_of
 from .task import Task, clone
 
@@ -75,7 +75,7 @@ class FirstRun(Script):
         if self._tries:
             gpus = gpus_of(self.model.parameters())
             self._tries, numbers = False, generators.get(gpus)
-            with in_these_words(), torch.enable_grad(), _without_autocast():
+            with torch.enable_grad(), _without_autocast():
                 self._try()
             generators.put(numbers, gpus)
             self._batch = self.call = None
@@ -125,7 +125,7 @@ class SecondRun(Script, ShortRun):
         set_stance("default")
         code = 1
         try:
-            with in_these_words(), torch.enable_grad(), _without_autocast():
+            with torch.enable_grad(), _without_autocast():
                 self._take_over()
             code = 0
         except SystemExit as stop:

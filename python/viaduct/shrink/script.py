@@ -1,10 +1,9 @@
 """Learns the task from the user's script: from its calls of the run, and from its first step."""
 from __future__ import annotations
 
-import contextlib
 import hashlib
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 import torch
@@ -24,16 +23,6 @@ from .task import Task, plain
 from .wishes import Wishes
 
 SAMPLES, TOKENS = 128, 1024     # importance is measured on the first batches that reach either
-
-
-@contextlib.contextmanager
-def in_these_words() -> Iterator[None]:
-    """The export's errors name the call of the earlier interface."""
-    try:
-        yield
-    except ExportError as why:
-        why.args = (str(why).replace("run.leave(", "run.export("),)
-        raise
 
 
 def resized(asked: dict[str, Any], loader: Loader, batch: int | None) -> dict[str, Any]:

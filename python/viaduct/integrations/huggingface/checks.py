@@ -44,9 +44,6 @@ def check_trainer(trainer: transformers.Trainer) -> None:
          "enable_jit_checkpoint would stop one site alone. Remove it: a run saves when it stops."),
         ((getattr(trainer.model, "tp_size", None) or 1) > 1,
          f"viaduct.adapt takes no model with tensor parallelism. {OWN_LOOP}"),
-        (any(type(each).__module__ == "viaduct.huggingface"
-             for each in trainer.callback_handler.callbacks),
-         "viaduct.adapt replaces viaduct.TrainerCallback. Remove the callback."),
     )
     for applies, text in refusals:
         if applies:

@@ -1,4 +1,4 @@
-"""Reads a checkpoint of the earlier interface, which releases up to 0.6.0 have stored.
+"""Reads a checkpoint of the earlier interface, which releases up to 0.5.0 have stored.
 
 Each tensor of the model lies under its name in the state_dict, as fp32 values. An integer tensor
 lies there as its bytes, one in each element, with a further dimension. The optimizer's slots belong

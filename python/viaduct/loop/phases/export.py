@@ -95,7 +95,7 @@ class ExportRun(ShortRun):
         self.request = files.read_request()
         sys.excepthook = self._died
         super().__init__(model, state, options)
-        self.model, self.ignored = model, frozenset[str]()
+        self.model = model
         self.options: dict[str, Any] = {}
         self.call: Call | None = None
         self.source: Any = None         # of training batches
@@ -197,8 +197,6 @@ class ExportRun(ShortRun):
         except Exception as why:        # a bug of ours or in the script's functions
             traceback.print_exc()
             answer = {self._key_of(why): f"{type(why).__name__}: {why}"}
-        for key in answer.keys() & {"error", "failure"}:
-            answer[key] = answer[key].replace("run.leave(", "run.export(")
         files.write_answer(self.request, answer)
         exit_now(1 if "error" in answer else 0)
 

@@ -1,6 +1,6 @@
 """Continues a run of the earlier interface in a script with its own loop.
 
-That interface, `viaduct.join(model, optimizer, samples)`, existed up to 0.6.0. `viaduct run --from`
+That interface, `viaduct.join(model, optimizer, samples)`, existed up to 0.5.0. `viaduct run --from`
 gives its checkpoint to the ported script, and checkpoint/earlier_format.py reads it.
 """
 from __future__ import annotations

@@ -151,7 +151,7 @@ def in_these_words(text: str) -> str:
     """The errors of other modes name a call of their scripts."""
     text = re.sub(r"run\.export\((\w+)=\.\.\.\)(?= (calls|must|gives) )", r"`\1` of export.script",
                   " ".join(text.split()))
-    return re.sub(r"(before (the|its) loop: )?run\.(leave|export)\(",
+    return re.sub(r"(before (the|its) loop: )?run\.export\(",
                   "let export.script return dict(", text.replace("run.loader", "Viaduct's loader"))
 
 

@@ -9,6 +9,7 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
 from ...common.messages.place import VARIABLE, Place, from_environment
+from ...common.settings import is_torchrun
 
 
 def _shape(place: Place) -> tuple[int, int] | None:
@@ -26,6 +27,8 @@ def advice(place: Place) -> str:
 
 
 def _shape_of_world() -> tuple[int, int]:
+    if not is_torchrun():
+        return 1, dist.get_world_size() if dist.is_initialized() else int(os.environ["WORLD_SIZE"])
     if VARIABLE not in os.environ:      # a rehearsal runs the program under plain torchrun
         ranks = json.loads(os.environ["VIADUCT_LOOP"])["ranks"]
         return len(ranks), ranks[0]
@@ -39,6 +42,8 @@ def _shape_of_world() -> tuple[int, int]:
 
 def over_sites() -> DeviceMesh:
     """viaduct.mesh(). Collective."""
+    if "WORLD_SIZE" not in os.environ and not dist.is_initialized():      # started by hand
+        dist.init_process_group(store=dist.HashStore(), rank=0, world_size=1)
     shape = _shape_of_world()
     on_cpu = not torch.cuda.is_available() or (dist.is_initialized()
                                                and dist.get_backend() == "gloo")

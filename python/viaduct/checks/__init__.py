@@ -1,1 +1,0 @@
-"""Finds scripts that the earlier interface would train wrongly."""
