@@ -421,22 +421,6 @@ static int place_for_batch(const struct init_batch *b, struct torch_files *f, st
     return 0;
 }
 
-/* Only the earlier interface has these calls, and it never calls average(). */
-static bool uses_earlier_interface(const char *script)
-{
-    struct err none = ERR_INIT;
-    void *text;
-    size_t size;
-    if (fs_read_file(&fs_real, script, WORKER_PACK_BYTES, &text, &size, &none) < 0)
-        return false;
-    bool earlier = (strstr(text, "viaduct.join(") || strstr(text, "import join") ||
-                    strstr(text, "viaduct.TrainerCallback") ||
-                    strstr(text, "viaduct import TrainerCallback")) &&
-                   !strstr(text, ".average(");
-    free(text);
-    return earlier;
-}
-
 static int init_torch(const struct args *a, struct job_init *what, struct draft *d, struct err *err)
 {
     static const char *const of_others[] = {"--family", "--data", "--out"};
@@ -459,11 +443,6 @@ static int init_torch(const struct args *a, struct job_init *what, struct draft 
                                                  : "a site with `via: ssh` needs that mode");
     what->module = f.kind == INIT_MODULE;
     what->torchrun = mode.torchrun;
-    what->own_loop = !mode.calls_viaduct || !uses_earlier_interface(f.script);
-    if (what->hub && !what->own_loop)
-        return err_set(err, ERR_USAGE,
-                       "a hub needs a script with its own loop, but %s does not call run.average()",
-                       f.script);
     TRY(make(what, d, err));
     if (own && !mode.calls_viaduct) {
         if (f.kind == INIT_SCRIPT) /* the draft does not lie beside the script yet */
@@ -480,13 +459,8 @@ static int init_torch(const struct args *a, struct job_init *what, struct draft 
         fprintf(stderr, "wrote %s for %s\n", f.spec, d->batch ? d->batch->file : f.script);
     if (rc == 0 && d->batch)
         init_batch_print_notes(d->batch);
-    if (rc == 0 && own && what->own_loop)
+    if (rc == 0 && own)
         init_print_mode(&mode, &d->recipe, *d->args != NULL);
-    if (rc == 0 && !what->own_loop)
-        fprintf(stderr,
-                "%s seems to use the earlier interface, without run.average(); if it does "
-                "not, replace `train` in the spec with `parallel: script`\n",
-                f.script);
     if (rc == 0 && !own)
         fprintf(stderr, "wrote %s and %s\n", f.spec, f.script);
     if (rc == 0)

@@ -26,12 +26,11 @@ static int plan_of_script(struct job *job, bool in_place, struct run_plan **out,
             spec, NULL,
             "an unchanged program cannot be ended after a few steps, so it was not started", out,
             err);
-    if (!job_worker_is_python(&spec->worker))
+    if (!spec->own_loop || !job_worker_is_python(&spec->worker))
         return run_plan_make_script(spec, NULL, NULL, out, err);
-    fprintf(stderr, "starting %s %s to measure it\n", spec->worker.program,
-            spec->own_loop ? "for a few steps" : "once");
-    /* Only an own loop makes whole steps here, with all that the script saves in them. */
-    bool measured = (in_place || !spec->own_loop || scratch_open(&scratch, job, &why) == 0) &&
+    fprintf(stderr, "starting %s for a few steps to measure it\n", spec->worker.program);
+    /* It makes whole steps here, with all that the script saves in them. */
+    bool measured = (in_place || scratch_open(&scratch, job, &why) == 0) &&
                     script_probe(spec, &probe, &why) == 0;
     scratch_close(&scratch);
     job->spec.worker = written;

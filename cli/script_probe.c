@@ -39,8 +39,6 @@ static int read_tensor(const json_t *o, struct tensor_desc *t, struct err *err)
     t->kind = json_is_true(json_object_get(o, "state")) ? TENSOR_STATE : TENSOR_PARAMETER;
     if (json_is_true(json_object_get(o, "frozen")))
         t->rules = TENSOR_FROZEN;
-    if (json_is_true(json_object_get(o, "rounded")))
-        t->rules = TENSOR_DELTA | TENSOR_ROUNDED;
     json_array_foreach(dims, i, dim) t->dims[i] = (uint64_t)json_integer_value(dim);
     t->dim_count = (uint32_t)i;
     if (!t->dim_count) /* a scalar */
@@ -79,9 +77,7 @@ static int read_loop(const json_t *o, unsigned site, struct script_probe *p, str
     s->ranks = (uint32_t)MIN(json_array_size(ranks), RANKS_MAX);
     s->data_ranks = (uint32_t)number_at(o, "data_ranks");
     if (!s->ranks || !s->data_ranks)
-        return err_set(err, ERR_USAGE,
-                       "the spec has `parallel: script`, but the script gives viaduct.join an "
-                       "optimizer; remove that line, or call viaduct.join(model, state=...)");
+        return err_set(err, ERR_CORRUPT, "it reported no ranks");
     for (uint32_t r = 0; r < s->ranks; r++) {
         const json_t *rank = json_array_get(ranks, r);
         s->rank[r] =
@@ -110,26 +106,6 @@ static int read_loop(const json_t *o, unsigned site, struct script_probe *p, str
     return read_tensors(o, p, err);
 }
 
-static int read_told(const json_t *o, struct script_probe *p, struct err *err)
-{
-    p->told = (struct plan_script){
-        .samples = (uint64_t)number_at(o, "samples"),
-        .lane_samples = (uint32_t)number_at(o, "lane_samples"),
-        .lane_ms = number_at(o, "lane_ms"),
-        .lane_cpu_ms = number_at(o, "lane_cpu_ms"),
-        .memory_bytes = (uint64_t)number_at(o, "memory_bytes"),
-        .loop_bytes = (uint64_t)number_at(o, "loop_bytes"),
-        .gpu_bytes = (uint64_t)number_at(o, "gpu_bytes"),
-        .optimizer_slots = (unsigned)number_at(o, "optimizer_slots"),
-        .every = (uint32_t)number_at(o, "every"),
-    };
-    if (p->told.lane_cpu_ms <= 0) /* not said */
-        p->told.lane_cpu_ms = p->told.lane_ms;
-    if (!p->told.samples || !p->told.lane_samples)
-        return err_set(err, ERR_CORRUPT, "it reported no tensors or samples");
-    return read_tensors(o, p, err);
-}
-
 /* ---- one start of the script ---- */
 struct trial {
     const struct job_spec *spec;
@@ -145,7 +121,7 @@ struct trial {
 
 static uint32_t limit_s(const struct job_spec *spec)
 {
-    return (spec->start_s ? spec->start_s : START_S) + (spec->own_loop ? STEPS_S : 0);
+    return (spec->start_s ? spec->start_s : START_S) + STEPS_S;
 }
 
 static int start_rank(struct trial *t, unsigned rank, struct err *err)
@@ -170,7 +146,6 @@ static int start_rank(struct trial *t, unsigned rank, struct err *err)
     snprintf(said, sizeof said, "%s/said-%u", t->folder, rank);
     c.tell.phase = "probe";
     c.tell.probe = told;
-    c.tell.probe_samples = LAUNCH_NUMBER((spec->batch + spec->lanes - 1) / spec->lanes);
     struct launch what = {.tell = c.tell,
                           .program = c.program,
                           .argv = c.argv,
@@ -212,11 +187,11 @@ static int read_answer(const struct trial *t, struct script_probe *out, struct e
     snprintf(path, sizeof path, "%s/told", t->folder);
     json_t *told = json_load_file(path, 0, NULL);
     if (told) {
-        int rc = out->loop ? read_loop(told, t->site, out, err) : read_told(told, out, err);
+        int rc = read_loop(told, t->site, out, err);
         json_decref(told);
         return rc;
     }
-    const char *goal = out->loop ? "had made its first steps" : "called viaduct.join()";
+    const char *goal = "had made its first steps";
     if (t->late)
         return err_set(err, ERR_TEMPORARY,
                        "%u s passed before it %s; if it needs longer, raise "
@@ -287,8 +262,6 @@ static int measure_site(const struct job_spec *spec, unsigned site, struct scrip
 int script_probe(const struct job_spec *spec, struct script_probe *out, struct err *err)
 {
     *out = (struct script_probe){0};
-    if (!spec->own_loop)
-        return try_ranks(spec, 0, 1, out, err);
     out->loop = calloc(1, sizeof *out->loop);
     CHECK(out->loop != NULL);
     for (unsigned i = 0; i < spec->site_count; i++)

@@ -1,7 +1,6 @@
-/* A training script, started once without a run so that `viaduct plan` can measure it. The script
- * gets VIADUCT_PHASE=probe, VIADUCT_PROBE_SAMPLES (samples of one lane) and VIADUCT_PROBE, the file
- * into which viaduct.join() writes what it found; then the script ends. A script with its own loop
- * is started as all ranks of a site, once for each size of site. */
+/* Starts a script with its own loop without a run, so that `viaduct plan` can measure it. The
+ * script gets VIADUCT_PHASE=probe and VIADUCT_PROBE, the file into which it writes what it found
+ * in its first steps. It is started as all ranks of a site, once for each size of site. */
 #ifndef VIADUCT_CLI_SCRIPT_PROBE_H
 #define VIADUCT_CLI_SCRIPT_PROBE_H
 

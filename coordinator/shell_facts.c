@@ -87,15 +87,6 @@ static bool describe(const struct job_spec *spec, const char *name, const struct
         return false;
     name_both(k, t, now, then);
     list_differences(k, told, " instead of ", list, sizeof list);
-    if (strcmp(name, "settings") == 0) {
-        snprintf(out->kind, sizeof out->kind, "saved_value_counts");
-        snprintf(out->text, sizeof out->text,
-                 "the script now begins with %s. That has no effect unless its loop assigns the "
-                 "value, because a resume continues with the saved optimizers, schedules and named "
-                 "values. Assign it in each step, or start a new run from the weights",
-                 list);
-        return t->later;
-    }
     if (strcmp(name, "script") == 0) {
         /* The ranks of one site restart together, so an edit reaches them all, as with torchrun. */
         if (job_training_sites(spec) > 1)
@@ -120,8 +111,7 @@ static bool describe(const struct job_spec *spec, const char *name, const struct
         return true;
     }
     describe_data(k, t, &d, out);
-    /* A script that gives each epoch other data has nothing to compare a later start with. */
-    return !strstr(k->facts, "varies=");
+    return true;
 }
 
 static void take_line(const char **text, char *out, size_t size)
@@ -264,7 +254,6 @@ void shell_check_scripts(struct shell *s)
 static bool is_name(const char *name)
 {
     return strcmp(name, "versions") == 0 || strcmp(name, "script") == 0 ||
-           strcmp(name, "settings") == 0 ||
            (strncmp(name, "data", 4) == 0 && name[4] >= '0' && name[4] <= '9' && !name[5]);
 }
 
@@ -289,11 +278,6 @@ bool shell_facts(struct shell *s, struct process_id from, const struct msg_notic
     shell_who(s, from, t.who);
     t.later = *k.facts && strcmp(k.start, start.start) != 0;
     bool differs = describe(&s->job.spec, name, &k, &t, m->text, &notice);
-    if (strcmp(name, "settings") == 0 && t.later) { /* those of the first start count for ever */
-        if (differs)
-            shell_notice(s, from, &notice);
-        return true;
-    }
     bool news = differs && (t.later || !strchr(k.warned, site));
     if (t.later || !*k.facts) {
         /* This start may have read fewer samples than an earlier one. */

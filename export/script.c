@@ -309,17 +309,15 @@ static int read_answer(struct stage *s, const char *path, const struct process_e
     void *text;
     size_t size;
     if (fs_read_file(&fs_real, path, ANSWER_MAX, &text, &size, &none) < 0)
-        return end->signo ? err_set(err, ERR_TEMPORARY,
-                                    "the script was killed by signal %d%s during the export",
-                                    end->signo, process_signal_words(end->signo))
-                          : err_set(err, ERR_JOB,
-                                    "the script ended with exit code %d before %s, which "
-                                    "writes the export; RUN/log/export-%s-0.out has its output",
-                                    end->code,
-                                    s->job.spec.torchrun   ? "its last part"
-                                    : s->job.spec.own_loop ? "its first step"
-                                                           : "run.leave()",
-                                    s->site);
+        return end->signo
+                   ? err_set(err, ERR_TEMPORARY,
+                             "the script was killed by signal %d%s during the export", end->signo,
+                             process_signal_words(end->signo))
+                   : err_set(err, ERR_JOB,
+                             "the script ended with exit code %d before %s, which "
+                             "writes the export; RUN/log/export-%s-0.out has its output",
+                             end->code, s->job.spec.torchrun ? "its last part" : "its first step",
+                             s->site);
     int rc = script_answer_decode(text, size, s, err);
     secrets_mask_of_run(s->run, s->verdicts.failure);
     secrets_mask_of_run(s->run, s->verdicts.base_model);
@@ -452,6 +450,18 @@ static int refuse_spoiled(struct stage *s, struct err *err)
     return job_starts_recovery(&s->job.spec) ? err->code : without_model(s, err);
 }
 
+/* The script of a run that the earlier interface has stored no longer starts. */
+static int without_script(struct stage *s, struct err *err)
+{
+    if (job_export_needs_script(&s->job.spec))
+        return err_set(err, ERR_USAGE,
+                       "this run has used the earlier interface, so only export.to=[safetensors] "
+                       "works here. For other formats, port the script as CHANGELOG.md says, and "
+                       "start a run with --from this one");
+    log_info(&s->log, "writes only model.safetensors, without an evaluation");
+    return 0;
+}
+
 int script_run(struct stage *s, struct err *err)
 {
     char request[PATH_MAX], answer[PATH_MAX];
@@ -462,6 +472,8 @@ int script_run(struct stage *s, struct err *err)
         err_set(err, ERR_JOB, "the spec has no checkpoint.folder, so the run has no saved model");
         return without_model(s, err);
     }
+    if (!s->job.spec.own_loop)
+        return without_script(s, err);
     if (!s->job.spec.torchrun && !job_export_starts_script(&s->job.spec)) {
         log_info(&s->log, "writes only the joined model, without an evaluation; "
                           "export.script=start lets the script export the rest");
@@ -481,8 +493,10 @@ int script_run(struct stage *s, struct err *err)
     if (s->job.spec.torchrun)
         return without_model(s, err);
     /* the tensors are there already: a run is not lost because its script cannot run twice */
-    log_warn(&s->log, "wrote model.safetensors, but could not evaluate it%s: %s",
-             s->job.spec.own_loop ? " or export the other modules" : "", err->text);
+    log_warn(&s->log,
+             "wrote model.safetensors, but could not evaluate it or export the other "
+             "modules: %s",
+             err->text);
     *err = (struct err)ERR_INIT;
     TRY(path_in(s->attempt_dir, "trained", request, err));
     TRY(folder_remove(request, err));

@@ -32,7 +32,7 @@ static void print_set(FILE *out, const char *name, const char *const file[2])
 
 static const char *token_of(const struct job_init *w, enum job_via via)
 {
-    return via == VIA_JOIN && (w->own_loop || w->torchrun) ? ", token: reusable" : "";
+    return via == VIA_JOIN && w->script ? ", token: reusable" : "";
 }
 
 static void print_site(FILE *out, const struct job_init *w, unsigned i)
@@ -91,15 +91,9 @@ static uint64_t choose_warmup(uint64_t steps)
     return MAX(steps / 10, MIN(steps / 2, (uint64_t)117));
 }
 
-static void print_script(FILE *out, const struct job_init *w)
+static void print_script(FILE *out)
 {
-    char lanes[24] = "";
-    if (choose_lanes(w) > JOB_INIT_LANES)
-        snprintf(lanes, sizeof lanes, ", lanes: %u", choose_lanes(w));
-    if (w->own_loop)
-        fprintf(out, "parallel: script    # the script sets batch size, length and optimizers\n");
-    else
-        fprintf(out, "train: {epochs: 10, batch: 128%s}    # batch: over all sites\n", lanes);
+    fprintf(out, "parallel: script    # the script sets batch size, length and optimizers\n");
     fprintf(out, "export: {to: [safetensors]}    # or onnx, triton, with more Python packages\n");
 }
 
@@ -148,7 +142,7 @@ static void print_hub(FILE *out, const char *address)
 static void print_local_steps(FILE *out, const struct job_init *w)
 {
     const unsigned sites = w->sites + (w->relay || w->ssh);
-    if (!w->script || !(w->own_loop || w->torchrun) || sites < 2)
+    if (!w->script || sites < 2)
         return;
     if (w->torchrun) { /* only a comment: the first run must compute what torchrun computes */
         fputs("# For a slow link, with DDP or FSDP2. Local steps change the loss a little.\n"
@@ -190,7 +184,7 @@ void job_init_print(FILE *out, const struct job_init *w)
     if (!w->script)
         print_model(out, w);
     else if (!w->torchrun)
-        print_script(out, w);
+        print_script(out);
     if (w->via == VIA_JOIN)
         fprintf(out, "coordinator: {door: home}    # the other sites connect only to the "
                      "door_address of that site\n");

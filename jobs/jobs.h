@@ -111,12 +111,9 @@ struct job_worker {
     /* OMP_NUM_THREADS, where the environment does not say it; 0: not set. Who starts the script
      * takes it from the site: sums over another number of threads have other bits */
     uint32_t threads;
-    /* train.seed, parallel and sync.between; job_worker_of sets them */
+    /* train.seed and parallel; job_worker_of sets them */
     uint64_t seed;
     uint32_t shard, tensor;
-    uint32_t every; /* sync.between: local steps; 0: none */
-    bool span_epochs;
-    double outer_lr, outer_momentum;
     /* VIADUCT_EXPORT: what the export will ask the script for, "onnx,gguf", so that a missing
      * package is told before training; NULL: nothing */
     const char *exports;
@@ -402,7 +399,6 @@ void job_schema_print(FILE *out);
 /* A short spec, commented, for `viaduct init`. */
 struct job_init {
     const char *script; /* a file beside the spec; NULL: a model of ours, with all that follows */
-    bool own_loop;      /* of the script; false: it uses the earlier interface */
     bool torchrun;      /* then `script` may be a command too */
     bool module;        /* `script` is the name for python3 -m */
     const char *name, *family;

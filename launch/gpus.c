@@ -107,9 +107,6 @@ const char *gpu_failure_advice(const struct job_spec *spec, unsigned site, bool 
     if (spec->own_loop)
         return "if GPU code failed, try the script under torchrun, or give each site `gpus: 0` to "
                "train on CPUs";
-    if (job_worker_is_python(&script))
-        return "if GPU code failed, export VIADUCT_GPU_SUMS=off in your shell to sum PyTorch's "
-               "gradients in host memory, or give each site `gpus: 0` to train on CPUs";
     return "if GPU code failed, export VIADUCT_NCCL=off in your shell to sum the gradients in host "
            "memory, or give each site `gpus: 0` to train on CPUs";
 }

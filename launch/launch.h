@@ -59,8 +59,6 @@ struct launch_variables {
         mpi_world_spread; /* 1: that MPI job, or a joined site, has several hosts */
     /* a script that is started for something else than training: "probe" or "export" */
     const char *phase, *probe, *export_request, *parallel;
-    const char *local_steps; /* sync.between: "every=50,lr=0.9,momentum=0.3" */
-    struct launch_number probe_samples;
     struct launch_number seed; /* train.seed */
     const char *exports;       /* what an export will ask the script for: "onnx,quantize" */
     const char *library;       /* path of libviaduct.so */

@@ -13,7 +13,7 @@
 #include "launch/variables.h"
 
 /* texts of a command */
-enum { LIBRARY, PARALLEL, LOCAL_STEPS, LOOP, SHRINK, PYTHONPATH, PRELOAD, THREADS, HASH_SEED };
+enum { LIBRARY, PARALLEL, LOOP, SHRINK, PYTHONPATH, PRELOAD, THREADS, HASH_SEED };
 
 static char *text_of(const char *fmt, ...) __attribute__((format(printf, 1, 2)));
 static char *text_of(const char *fmt, ...)
@@ -164,10 +164,6 @@ int worker_command(const struct job_worker *w, struct worker_command *out, struc
     if (w->shard * w->tensor > 1)
         out->tell.parallel = out->text[PARALLEL] =
             text_of("shard=%u,tensor=%u", w->shard, w->tensor);
-    if (w->every)
-        out->tell.local_steps = out->text[LOCAL_STEPS] =
-            text_of("every=%u,lr=%.9g,momentum=%.9g%s", w->every, w->outer_lr, w->outer_momentum,
-                    w->span_epochs ? ",span_epochs=1" : "");
     add_own_files(w, out);
     add_variables(w, out);
     return 0;

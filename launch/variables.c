@@ -35,8 +35,6 @@ const struct launch_variable launch_variable_table[] = {
     TEXT(probe, "VIADUCT_PROBE"),
     TEXT(export_request, "VIADUCT_EXPORT_REQUEST"),
     TEXT(parallel, "VIADUCT_PARALLEL"),
-    TEXT(local_steps, "VIADUCT_LOCAL_STEPS"),
-    NUMBER(probe_samples, "VIADUCT_PROBE_SAMPLES"),
     NUMBER(seed, "VIADUCT_SEED"),
     TEXT(exports, "VIADUCT_EXPORT"),
     TEXT(library, "VIADUCT_LIBRARY"),

@@ -44,11 +44,6 @@ static void explain_time(struct run_plan *p)
            b->lane_samples, S(b->lane_samples), ledger_step_max(p->ledger), p->lanes, S(p->lanes),
            b->lane_ms, b->at_once, S(b->at_once),
            b->measured_samples < b->lane_samples ? "; measured on fewer samples and scaled" : "");
-    if (p->model_ranks > 1)
-        reason(p,
-               "%u ranks hold one model, and one of them was measured without the others: the "
-               "times exclude their communication",
-               p->model_ranks);
     if (most * b->lane_ms < p->compute_ms)
         reason(p,
                "computing takes %.2f ms: %u lane%s on %u core%s, which all sites of this machine "
@@ -217,7 +212,7 @@ static void explain_limits(struct run_plan *p)
                "limit: %u compute threads share %u cores; on this machine, fewer ranks or threads "
                "would be as fast",
                p->threads, p->machine.cores);
-    if (!p->script && p->threads > p->lanes * p->model_ranks) /* its threads share a lane */
+    if (p->threads > p->lanes)
         reason(p,
                "limit: %u compute threads, but only %u lane%s: raise train.lanes to use them all",
                p->threads, p->lanes, S(p->lanes));
@@ -242,16 +237,10 @@ static void explain_limits(struct run_plan *p)
 
 static void explain_rank_memory(struct run_plan *p)
 {
-    if (p->script)
-        reason(p,
-               "memory per rank: the measured memory of the script (%.0f MB), plus its share of "
-               "the site's gradients and weights in shared memory",
-               MB(p->probe.engine_bytes));
-    else
-        reason(p,
-               "memory per rank: activations of one lane per thread, the data set (%s), and "
-               "its share of the site's gradients and weights in shared memory",
-               BYTES_TEXT(p->data_bytes));
+    reason(p,
+           "memory per rank: activations of one lane per thread, the data set (%s), and "
+           "its share of the site's gradients and weights in shared memory",
+           BYTES_TEXT(p->data_bytes));
 }
 
 static void explain_own_sites(struct run_plan *p, const struct job_spec *spec)
@@ -364,9 +353,7 @@ void plan_explain_gpus(struct run_plan *p)
                    "limit: does NOT fit: a GPU of %s needs about %.0f MB and has %.0f MB; use "
                    "fewer ranks per GPU, or %s",
                    s->name, MB(g->needed_bytes), MB(g->smallest.memory_bytes),
-                   p->own.on   ? "a smaller batch_size in the script, or FSDP2"
-                   : p->script ? "a smaller batch_size in the script, or parallel.shard"
-                               : "more train.lanes");
+                   p->own.on ? "a smaller batch_size in the script, or FSDP2" : "more train.lanes");
         if (g->missing)
             reason(p, "limit: %s needs %u GPU%s, so it cannot start on this machine", s->name,
                    g->count, S(g->count));
@@ -408,9 +395,9 @@ void plan_explain(struct run_plan *p, const struct job_spec *spec, const char *w
                spec->worker.resume_args ? "after a failure it starts again from its newest save"
                                         : "any failure ends the run, because a restart needs "
                                           "checkpoint.folder and worker.resume_args");
-    else if (!job_worker_is_python(&spec->worker))
+    else if (!spec->own_loop || !job_worker_is_python(&spec->worker))
         reason(p, "the program's memory, transfer and time per step are unknown, because Viaduct "
-                  "measures only Python scripts");
+                  "measures only Python scripts with `parallel: script`");
     else
         reason(p, "the script was not measured; to see its memory, transfer and time per step, run "
                   "`viaduct plan SPEC`");

@@ -9,15 +9,6 @@
 /* An allowance per process for the CUDA context and for NVIDIA's libraries. Not measured. */
 #define CONTEXT_BYTES 800000000ull
 
-/* What the probe measured of one rank, plus that rank's part of the sum of a lane and of the
- * moments of local steps, which a script's model_bytes include. libviaduct's buffers are in
- * sums_bytes: a script sums in host memory if they do not fit. */
-static uint64_t script_bytes(const struct run_plan *p)
-{
-    uint64_t measured = p->probe.gpu_bytes ? p->probe.gpu_bytes : p->probe.loop_bytes;
-    return measured + p->model_bytes / p->model_ranks;
-}
-
 /* The least that a rank needs. The built-in worker holds the weights, and activations and a
  * gradient per lane that it computes at once. libviaduct holds the weights again, the buffers of
  * the lane tree, and what other ranks send. With local steps, each of these lanes has weights of
@@ -27,8 +18,6 @@ static uint64_t rank_bytes(const struct run_plan *p, const struct plan_site *s, 
     if (p->own.on)
         return CONTEXT_BYTES +
                (s->largest.gpu_bytes ? s->largest.gpu_bytes : s->largest.plain_bytes);
-    if (p->script)
-        return CONTEXT_BYTES + script_bytes(p);
     bool local = pace_is_local(p->pace);
     uint64_t arena_bytes = (local ? 1 + p->moments : 1) * p->model_bytes,
              lane_bytes = p->probe.engine_bytes + p->model_bytes + (local ? arena_bytes : 0);
@@ -102,12 +91,8 @@ static uint64_t sums_bytes(const struct run_plan *p, const struct plan_site *s)
     if (s->ranks > s->gpus.count * s->nodes)
         return 0;
     unsigned near = (unsigned)MAX(s->first_rank[1] - s->first_rank[0], 1), far = s->ranks - near;
-    uint64_t channels = (near - 1) * COMM_CHANNELS * (p->own.on ? 2 : 1) + far * 2,
-             bytes = channels * COMM_CHANNEL_BYTES;
-    if (p->own.on || !p->script)
-        return bytes;
-    unsigned buffers = s->later ? 1 : lane_buffers(p->lanes, s->rank_lanes[0], 1);
-    return bytes + (1 + buffers + (s->ranks > 1)) * p->model_bytes / p->model_ranks;
+    uint64_t channels = (near - 1) * COMM_CHANNELS * (p->own.on ? 2 : 1) + far * 2;
+    return channels * COMM_CHANNEL_BYTES;
 }
 
 void plan_gpus(struct run_plan *p, const struct job_spec *spec)

@@ -186,9 +186,7 @@ static void predict(struct run_plan *p)
         path = MAX(path, plan_waves(p, &p->site[i]) * p->probe.lane_ms);
     for (uint32_t s = 0; s < p->shard_count; s++)
         copies = MAX(copies, p->shard[s].copy_count);
-    p->compute_ms =
-        MAX(path, p->script ? p->lanes * p->model_ranks * p->probe.lane_cpu_ms / p->machine.cores
-                            : p->lanes * p->probe.lane_ms / cores);
+    p->compute_ms = MAX(path, p->lanes * p->probe.lane_ms / cores);
     p->link_ms =
         1e3 *
         ((inside + between) / p->probe.link_bytes_per_second + between / TLS_BYTES_PER_SECOND) /
@@ -324,19 +322,14 @@ static int measure(struct run_plan *p, const struct job_spec *spec, const struct
                    struct err *err)
 {
     uint32_t lane = ledger_lane_max(p->ledger, p->lanes);
-    return s->script
-               ? plan_probe_script(spec, s->script, &s->layout, lane, &p->probe, err)
-               : plan_probe(spec, s->graph, &s->layout,
-                            MIN(MIN(p->machine.cores, p->threads), p->lanes), lane, &p->probe, err);
+    return plan_probe(spec, s->graph, &s->layout, MIN(MIN(p->machine.cores, p->threads), p->lanes),
+                      lane, &p->probe, err);
 }
 
 static int fill_costs(struct run_plan *p, const struct job_spec *spec, const struct subject *s,
                       const struct view *view, struct err *err)
 {
-    if (s->script)
-        take_samples(p, spec, s->script->samples);
-    else
-        TRY(take_data(p, spec, err));
+    TRY(take_data(p, spec, err));
     take_model(p, &s->layout);
     const struct layout *held = s->held.tensor_count ? &s->held : &s->layout;
     TRY(plan_shards(p, view, held, err));
@@ -370,20 +363,6 @@ static int fill_shapes(struct run_plan *p, const struct job_spec *spec, const st
     return 0;
 }
 
-/* Scripts exchange Adam's moments, and none of other optimizers. */
-static unsigned moments_of(const struct plan_script *script)
-{
-    unsigned rounded = 0, parameters = 0;
-    for (uint32_t t = 0; t < script->tensor_count; t++) {
-        const struct tensor_desc *d = &script->tensors[t];
-        rounded += !!(d->rules & TENSOR_ROUNDED);
-        parameters += d->kind == TENSOR_PARAMETER && !(d->rules & TENSOR_FROZEN);
-    }
-    if (script->every > 1)
-        return parameters ? rounded / parameters : 0;
-    return script->optimizer_slots == 2 ? 2 : 0;
-}
-
 static int fill(struct run_plan *p, const struct job_spec *spec, const struct subject *s,
                 struct placement *placement, struct view *view, struct err *err)
 {
@@ -398,11 +377,10 @@ static int fill(struct run_plan *p, const struct job_spec *spec, const struct su
     if (p->recovers_saved)
         p->script = spec->export_file;
     p->measured = s->graph || s->script;
-    p->optimizer_slots =
-        s->script ? s->script->optimizer_slots : optim_slots(&spec->optimizer.config);
-    p->moments = s->script ? moments_of(s->script) : p->optimizer_slots;
+    p->optimizer_slots = s->script ? 0 : optim_slots(&spec->optimizer.config);
+    p->moments = p->optimizer_slots;
     plan_own_settings(p, spec);
-    p->pace.every = s->script ? s->script->every : job_every(spec);
+    p->pace.every = job_every(spec);
     if (p->own.on)
         p->pace.every = spec->between.mode == BETWEEN_LOCAL ? spec->between.every : 0;
     p->pace.growth = pace_is_local(p->pace) ? spec->between.growth : 0;

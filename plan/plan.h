@@ -110,21 +110,12 @@ struct plan_loop {
     uint32_t measured_steps, exchanges;                    /* exchanges: of a round */
     uint64_t parameters, exchanged_elements, buffer_bytes; /* the last two: of a round */
 };
-/* What a script told when it was started once for the plan (`viaduct plan`). Of a model over
- * several ranks, times and memory are those of one rank, and the tensors are whole. */
+/* What a script with its own loop told when it was started for the plan (`viaduct plan`). */
 struct plan_script {
-    uint64_t samples;            /* of a pass */
-    uint32_t lane_samples;       /* what was measured */
-    double lane_ms, lane_cpu_ms; /* by the clock, and of all cores together */
-    uint64_t memory_bytes;       /* of the process */
-    uint64_t loop_bytes;         /* the most during the training loop */
-    uint64_t gpu_bytes;          /* the most that it had on its GPU; 0: it used none */
-    unsigned optimizer_slots;    /* values a parameter that the servers keep beside it */
-    uint32_t every;              /* local steps of a round at most; 0: none */
+    uint64_t samples; /* of a pass; 0: not known */
+    /* The layout of its exchanges. What stays off the link is frozen. */
     const struct tensor_desc *tensors;
     uint32_t tensor_count;
-    /* Of a script with its own loop. Then only `samples` (0: not known) and the tensors count
-     * besides. These are the layout of its exchanges, and what stays off the link is frozen. */
     const struct plan_loop *loop;
 };
 /* Topology by hwloc, placement, memory per rank, bytes between sites per step, and the step time

@@ -24,24 +24,16 @@ struct plan_probe {   /* measured in the call */
     unsigned at_once; /* lanes that ran side by side, as they will in the run */
     /* measured: fewer than a lane holds when a whole one would take too long */
     uint32_t lane_samples, measured_samples;
-    double lane_ms; /* of lane_samples samples */
-    /* of a script, which may use several cores for a lane: on all of them together */
-    double lane_cpu_ms;
+    double lane_ms;  /* of lane_samples samples */
     double apply_ms; /* the optimizer once over the whole model, one core */
     /* through a local socket, both ends and both checksums on one core */
     double link_bytes_per_second;
     uint64_t engine_bytes, engine_bytes_per_slot; /* with one slot, and each further one */
-    uint64_t loop_bytes; /* of a script: its host memory during the training loop */
-    uint64_t gpu_bytes;  /* of a script that was measured on a GPU; else 0 */
+    uint64_t gpu_bytes; /* of a script that was measured on a GPU; else 0 */
 };
 /* lane_samples: of the largest lane. */
 int plan_probe(const struct job_spec *spec, const struct graph *g, const struct layout *l,
                unsigned threads, uint32_t lane_samples, struct plan_probe *out, struct err *err);
-
-/* The same of a script, from what it has told. */
-int plan_probe_script(const struct job_spec *spec, const struct plan_script *script,
-                      const struct layout *l, uint32_t lane_samples, struct plan_probe *out,
-                      struct err *err);
 
 int plan_probe_link(struct plan_probe *out, struct err *err); /* only link_bytes_per_second */
 

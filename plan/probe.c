@@ -15,7 +15,6 @@
 #define ONE_LANE_MS 100 /* a longer lane is measured with fewer samples */
 #define TIMES_MAX 512
 #define AT_ONCE_MAX 16
-#define BLOCKS_MAX 64 /* of a script's model, that the optimizer is timed on */
 #define CHUNK (64u << 10)
 #define LINK_MIB 16u
 
@@ -125,26 +124,6 @@ static void time_optimizer(const struct job_spec *spec, const struct layout *l, 
     out->apply_ms = MIN(ms[1], ms[2]);
 }
 
-/* A large model is measured by its first blocks. */
-static int time_part(const struct job_spec *spec, const struct layout *l, struct plan_probe *out,
-                     struct err *err)
-{
-    struct layout part = *l;
-    part.block_count = MIN(l->block_count, BLOCKS_MAX);
-    const struct block_desc *last = part.block_count ? &l->blocks[part.block_count - 1] : NULL;
-    if (!last)
-        return 0;
-    part.elems = last->offset + last->elems;
-    size_t floats = 4 * part.elems * sizeof(float); /* weights, two slots, a gradient */
-    float *memory = pages_alloc(floats, err);
-    if (!memory)
-        return err->code;
-    time_optimizer(spec, &part, memory, out);
-    out->apply_ms *= (double)l->elems / (double)part.elems;
-    pages_free(memory, floats);
-    return 0;
-}
-
 static int pass_through(int from, int to, const uint8_t *sent, uint8_t *got)
 {
     for (size_t n = 0; n < CHUNK;) {
@@ -243,21 +222,4 @@ int plan_probe(const struct job_spec *spec, const struct graph *g, const struct 
     pages_free(memory, floats);
     free(samples);
     return rc;
-}
-
-int plan_probe_script(const struct job_spec *spec, const struct plan_script *script,
-                      const struct layout *l, uint32_t lane_samples, struct plan_probe *out,
-                      struct err *err)
-{
-    double scale = (double)lane_samples / MAX(script->lane_samples, 1u);
-    *out = (struct plan_probe){.at_once = 1,
-                               .lane_samples = lane_samples,
-                               .measured_samples = script->lane_samples,
-                               .lane_ms = script->lane_ms * scale,
-                               .lane_cpu_ms = script->lane_cpu_ms * scale,
-                               .loop_bytes = script->loop_bytes,
-                               .gpu_bytes = script->gpu_bytes,
-                               .engine_bytes = script->memory_bytes};
-    TRY(time_part(spec, l, out, err));
-    return plan_probe_link(out, err);
 }

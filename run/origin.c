@@ -160,7 +160,7 @@ static int check_torchrun(const struct origin *o, const struct job_spec *spec, s
                        : "the checkpoint's spec, not this one,");
 }
 
-/* Up to 0.6.0, the parameter servers could run the optimizer of a PyTorch script. */
+/* Up to 0.5.0, the parameter servers could run the optimizer of a PyTorch script. */
 static bool is_of_earlier_interface(const struct origin *o)
 {
     const struct ckpt_meta *m = &o->manifest.meta;

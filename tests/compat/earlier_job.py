@@ -76,7 +76,7 @@ else:
                 schedule.step()
         if kind == "sgd":
             schedule.step()
-    run.leave()
+    run.leave(**{"module": model.base, "inputs": lambda batch: (batch["x"],)} if is_earlier else {})
     result["scaler"] = scaler
 with open(out, "wb") as file:       # the sites write the same bytes
     torch.save({key: value.state_dict() for key, value in result.items()}, file)

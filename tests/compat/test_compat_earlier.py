@@ -33,7 +33,8 @@ def write_spec(folder, interface, kind, **top):
 
 
 def store(name, folder, kind, **top):
-    release(name).call("run", write_spec(folder, "earlier", kind, **top), "--dir", "old", cwd=folder)
+    spec = write_spec(folder, "earlier", kind, **top)
+    release(name).call("run", spec, "--dir", "old", cwd=folder)
 
 
 def check_migration(folder, kind, step, checkpoint=None, **top):
@@ -73,3 +74,36 @@ def test_a_trainer(workspace, frameworks, monkeypatch):
         monkeypatch.setenv("PATH", path)
         store(LAST, workspace, "trainer")
         check_migration(workspace, "trainer", 5)
+
+
+def test_a_completed_run_opens_and_is_exported_again(workspace):
+    store(LAST, workspace, "sgd", export={"to": ["onnx", "safetensors"], "registry": "models"})
+    weights = workspace / "old/export/float/model.safetensors"
+    exported = weights.read_bytes()
+    assert TODAY.json("status", "old", cwd=workspace)["step"] == STEPS
+    for words in (["ckpt", "ls", "old"], ["ckpt", "verify", f"old/ckpt/a/step-{STEPS:08}"],
+                  ["models", "show", "net"]):
+        assert TODAY.json(*words, cwd=workspace) == release(LAST).json(*words, cwd=workspace)
+    TODAY.call("report", "old", cwd=workspace)
+    TODAY.call("models", "promote", "net", 1, "--force", "--reason", "test", cwd=workspace)
+    TODAY.call("models", "verify", cwd=workspace)
+
+    def refusal(*words):
+        return " ".join(TODAY.call(*words, cwd=workspace, code=2).stderr.split())
+
+    assert "--from" in refusal("export", "old")
+    assert "--from" in refusal("run", "old/spec.yaml", "--dir", "old", "--resume")
+    ported = "run", write_spec(workspace, "ported", "sgd", export={"to": ["safetensors"]})
+    assert "leave out --resume" in refusal(*ported, "--dir", "new", "--from", "old", "--resume")
+    assert "Start without that site" in refusal(
+        *ported, "--dir", "new", "--from", "old", "sites=[{name: a}, {name: b, via: join}]",
+        "coordinator={listen: '127.0.0.1:1', address: '127.0.0.1:1'}")
+    assert weights.with_suffix(".onnx").exists()
+    TODAY.call("export", "old", "export={to: [safetensors]}", cwd=workspace)
+    assert weights.read_bytes() == exported
+
+    TODAY.call(*ported, "--dir", "new", "--from", "old", cwd=workspace)
+    assert harness.report(workspace / "new")["steps"] == STEPS
+    assert (workspace / "new/export/float/model.safetensors").exists()
+    torch.testing.assert_close(torch.load(workspace / "ported.pt"),
+                               torch.load(workspace / "earlier.pt"), rtol=0, atol=0)

@@ -142,8 +142,8 @@ static void test_advice_fits_the_program(void **state)
 {
     (void)state;
     const char *spec = "viaduct: v1\nname: job\nsites: [{name: a, gpus: 1}]\n";
-    load(&job, spec, "worker.program=/jobs/train.py", NULL);
-    assert_non_null(strstr(gpu_failure_advice(&job.spec, 0, false), "VIADUCT_GPU_SUMS=off"));
+    load(&job, spec, "worker.program=/jobs/train.py", "parallel=script");
+    assert_non_null(strstr(gpu_failure_advice(&job.spec, 0, false), "under torchrun"));
     job_fini(&job);
     load(&job, spec, "worker.program=/jobs/trainer", NULL);
     assert_non_null(strstr(gpu_failure_advice(&job.spec, 0, false), "VIADUCT_NCCL=off"));

@@ -291,56 +291,6 @@ static void test_a_site_that_joins_later(void **state)
     job_fini(&joined);
 }
 
-/* Bytes between two sites per step of a script with these tensors and this codec. */
-static json_int_t script_bytes(const char *codec, uint8_t rules)
-{
-    struct tensor_desc tensor[] = {
-        {.name = "base", .kind = TENSOR_PARAMETER, .dim_count = 1, .dims = {1 << 20}},
-        {.name = "adapter", .kind = TENSOR_PARAMETER, .dim_count = 1, .dims = {1 << 16}}};
-    struct plan_script told = {.samples = 1000,
-                               .lane_samples = 8,
-                               .lane_ms = 1,
-                               .lane_cpu_ms = 1,
-                               .memory_bytes = 1 << 20,
-                               .optimizer_slots = 2,
-                               .tensors = tensor,
-                               .tensor_count = 2};
-    char text[600], *json = NULL;
-    struct err e = ERR_INIT;
-    struct job job;
-    struct run_plan *p;
-    size_t size;
-    tensor[0].rules = rules;
-    snprintf(text, sizeof text,
-             "viaduct: v1\nname: script\nworker: {program: train.py}\n"
-             "train: {epochs: 1, batch: 16, lanes: 2}\n"
-             "sites: [{name: a, via: local, ranks: 1}, {name: b, via: local, ranks: 1}]\n"
-             "sync: {between: {codec: %s}}\n",
-             codec);
-    if (job_load_text(&job, "test.yaml", text, strlen(text), NULL, 0, false, &e) < 0)
-        fail_msg("%s", e.text);
-    assert_ok(run_plan_make_script(&job.spec, &told, NULL, &p, &e));
-    FILE *f = open_memstream(&json, &size);
-    assert_int_equal(run_plan_print_json(p, f), 0);
-    fclose(f);
-    json_t *root = json_loads(json, 0, NULL);
-    json_int_t bytes = number(root, "wan_bytes_per_step");
-    json_decref(root);
-    free(json);
-    run_plan_free(p);
-    job_fini(&job);
-    return bytes;
-}
-
-static void test_bytes_of_a_script(void **state)
-{
-    (void)state;
-    const json_int_t all = (1 << 20) + (1 << 16), adapter = 1 << 16;
-    assert_int_equal(script_bytes("none", 0), 2 * 4 * all);
-    assert_int_equal(script_bytes("none", TENSOR_FROZEN), 2 * 4 * adapter);
-    assert_int_equal(script_bytes("int4", TENSOR_FROZEN), 2 * adapter * 17 / 32);
-}
-
 /* ---- the link between the sites ---- */
 static json_t *proposal(const char *sync, const char *link)
 {
@@ -431,7 +381,6 @@ int main(void)
                                        cmocka_unit_test(test_a_site_that_joins_later),
                                        cmocka_unit_test(test_memory_that_slurm_is_asked_for),
                                        cmocka_unit_test(test_a_model_over_two_nodes),
-                                       cmocka_unit_test(test_bytes_of_a_script),
                                        cmocka_unit_test(test_missing_data_is_named)};
     return cmocka_run_group_tests_name("plan", tests, set_up, tear_down);
 }
