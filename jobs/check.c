@@ -550,6 +550,8 @@ void check_whole(struct job *job, const struct tree *root, bool check_files)
         check_worker_file(job, worker);
     else if (check_files && reads_here(&job->spec))
         check_data_files(job, root);
+    if (check_files && worker && !job->problems.errors)
+        check_worker_mode(job, worker);
     if (!job->problems.errors) {
         warn_whole(job, root);
         warn_residency(job, root);

@@ -72,6 +72,7 @@ bool has_plain_host(const char *address);
 void check_data_files(struct job *job, const struct tree *root);
 /* The keys of `worker`, and whether its script can be started on this host. */
 void read_worker(struct job *job, const struct tree *worker);
+void check_worker_mode(struct job *job, const struct tree *worker); /* not of stored specs */
 void check_worker_file(struct job *job, const struct tree *worker);
 void check_inputs(struct job *job, const struct tree *root); /* travel_inputs.c */
 /* references.c. A key is "env.NAME" or "args.N". */

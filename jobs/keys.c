@@ -367,8 +367,8 @@ const struct key keys[] = {
     {"parallel", KEY_MAP, .word = "auto", .modes = {"torchrun", "script"},
      .doc = "the mode of a run with `worker`. With torchrun, an unchanged program runs, and "
             "`torch.distributed` spans all sites. With script, the script has its own loop, "
-            "optimizers and mesh (`viaduct.join`). With auto or a map, the run has lanes; the map "
-            "splits the model over ranks"},
+            "optimizers and mesh (`viaduct.join`). With auto or a map, a C program trains with "
+            "lanes; the map splits its model over ranks"},
     {"parallel.shard", KEY_INT, 1, RANKS_MAX, .fallback = "1", SPEC(parallel.shard),
      .doc = "number of ranks that shard parameters and gradients (FSDP)"},
     {"parallel.tensor", KEY_INT, 1, RANKS_MAX, .fallback = "1", SPEC(parallel.tensor),

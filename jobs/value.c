@@ -547,8 +547,8 @@ static void missing_key(struct job *job, const struct key *k, const struct tree 
     if (k->choices && !strchr(k->choices, '|'))
         hint = job_text(job, "write %s: %s", name, k->choices);
     else if (k->instead && !tree_get(map, "model") && !tree_get(map, "data"))
-        hint = "for a training script of your own write worker: {program: train.py} instead of "
-               "model and data";
+        hint = "for a training script of your own write worker: {program: train.py} and `parallel` "
+               "instead of model and data";
     problem_at(job, map, *path ? job_text(job, "%s.%s", path, name) : name, hint,
                "the key '%s' is missing: %s", name, k->doc);
 }

@@ -239,6 +239,17 @@ static void check_parent(struct job *job, const struct tree *t)
     free(python);
 }
 
+void check_worker_mode(struct job *job, const struct tree *worker)
+{
+    const struct job_spec *s = &job->spec;
+    if (!s->own_loop && s->worker.program && is_python(s->worker.program))
+        problem_at(job, tree_get(worker, "program"), "worker.program",
+                   "if it calls viaduct.join(model, optimizer, ...), port it as CHANGELOG.md says; "
+                   "--from then continues its stored run",
+                   "a Python program needs `parallel: torchrun`, or `parallel: script` if it calls "
+                   "viaduct.join");
+}
+
 void check_worker_file(struct job *job, const struct tree *worker)
 {
     const struct job_worker *w = &job->spec.worker;
@@ -290,10 +301,6 @@ bool job_worker_of(const struct job_spec *spec, struct job_worker *out)
     out->seed = spec->seed;
     out->shard = spec->parallel.shard;
     out->tensor = spec->parallel.tensor;
-    out->every = job_every(spec);
-    out->span_epochs = spec->between.span_epochs;
-    out->outer_lr = spec->between.lr;
-    out->outer_momentum = spec->between.momentum;
     return out->program != NULL;
 }
 
