@@ -145,8 +145,6 @@ nav:
   - "Appendix: runs with lanes":
       - manual/built-in-models.md
       - manual/own-trainer.md
-      - manual/earlier-interface.md
-      - manual/earlier-notices.md
       - manual/lanes-gpus.md
       - manual/lanes-operation.md
   - Design and contributing:
