@@ -78,10 +78,21 @@ put_all() {
     done
 }
 
+# With its caches, and with the modules that only an earlier release had: Python would import them.
+remove_package() {
+    local package=$DESTDIR$PREFIX/lib/viaduct/python/viaduct
+    if [ "$package" -ef python/viaduct ]; then
+        echo "viaduct: $package is in this clone; choose another PREFIX" >&2
+        exit 2
+    fi
+    rm -rf "$package"
+}
+
 case $1 in
     install)
         mkdir -p "$made"
         make_texts
+        remove_package
         files | put_all
         [ -n "$DESTDIR" ] || ldconfig 2>/dev/null || true
         # Users cannot write there, so each start of a rank would compile the package again.
@@ -89,12 +100,11 @@ case $1 in
         [ -n "$DESTDIR${PC_PREFIX:-}" ] || python3 -m compileall -qq "$PREFIX/lib/viaduct/python" 2>/dev/null || true
         echo "installed into $DESTDIR$PREFIX: bin/viaduct, ${LIBDIR#"$PREFIX"/}/$SONAME, include/viaduct/viaduct.h" ;;
     uninstall)
+        remove_package
         files | while read -r _ _ target; do
             printf '%s\0' "$DESTDIR$target"
         done | xargs -0 rm -f
-        mapfile -t packages < <(find python/viaduct -depth -type d ! -name __pycache__)
-        for d in "${packages[@]}"; do rm -rf "$DESTDIR$PREFIX/lib/viaduct/$d/__pycache__"; done   # made by whoever imported it
-        for d in "${packages[@]/#/lib/viaduct/}" lib/viaduct/python lib/viaduct include/viaduct share/viaduct/examples share/viaduct/monitoring share/viaduct share/doc/viaduct/docs/{guide,manual} share/doc/viaduct/docs share/doc/viaduct; do   # the others are not ours
+        for d in lib/viaduct/python lib/viaduct include/viaduct share/viaduct/examples share/viaduct/monitoring share/viaduct share/doc/viaduct/docs/{guide,manual} share/doc/viaduct/docs share/doc/viaduct; do   # the others are not ours
             [ ! -d "$DESTDIR$PREFIX/$d" ] || rmdir --ignore-fail-on-non-empty "$DESTDIR$PREFIX/$d"
         done ;;
 esac

@@ -107,11 +107,15 @@ def plugin(w, prefix, job, bare):
 
 
 def uninstalled(w):
+    stale = w / "staged/opt/viaduct/lib/viaduct/python/viaduct/world/of_an_old_release.py"
+    stale.parent.mkdir(parents=True)
+    stale.touch()
     r = make("install", f"DESTDIR={w}/staged", "PREFIX=/opt/viaduct")
     there = files(w / "staged")
     pc = (w / "staged/opt/viaduct/lib/pkgconfig/viaduct.pc").read_text() if r.returncode == 0 else ""
     test("make install DESTDIR=: nothing outside, no word of the staging folder", r.returncode == 0 and all(f.startswith("opt/viaduct/") for f in there)
          and "prefix=/opt/viaduct\nlibdir=${prefix}/lib\n" in pc and "staged" not in pc, f"{pc} {both(r)}")
+    test("... and it clears the Python package of the release before", not stale.exists() and stale.with_name("rank.py").exists(), both(r))
     monitoring = {f"opt/viaduct/share/viaduct/monitoring/{f.name}" for f in (ROOT / "report" / "monitoring").iterdir()}
     test("alerts, dashboard and shippers' configurations go along", len(monitoring) == 5 and monitoring <= set(there), monitoring - set(there))
     r = make("uninstall", f"DESTDIR={w}/staged", "PREFIX=/opt/viaduct")
