@@ -15,7 +15,7 @@ import torch.distributed.checkpoint as dcp
 from pathlib import Path
 from safetensors.torch import save_file
 from torch import save
-from viaduct.world.folder import elsewhere, proposals, sighting
+from viaduct.world.folder.discovery import elsewhere, proposals, sighting
 def at(path):
     os.makedirs(os.path.dirname(path.format(n)), exist_ok=True)
     return path.format(n)

@@ -16,7 +16,7 @@ from pathlib import Path
 from safetensors.torch import save_file
 from torch import save
 from viaduct.world import channel
-from viaduct.world.folder import elsewhere
+from viaduct.world.folder.discovery import elsewhere
 def at(path):
     os.makedirs(os.path.dirname(path.format(n)), exist_ok=True)
     return path.format(n)

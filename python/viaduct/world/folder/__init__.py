@@ -1,4 +1,1 @@
 """Copies and delivers checkpoint.folder, in which the program saves. See README.md."""
-from .. import moved
-
-moved.keep_old_names()

@@ -1,4 +1,1 @@
 """Process groups and a store that span sites."""
-from .. import moved
-
-moved.keep_old_names()
