@@ -4,7 +4,7 @@ site_description: Train one PyTorch model over several clusters and clouds
 site_dir: build/site
 use_directory_urls: false
 strict: true
-hooks: [packaging/site_hooks.py, packaging/site_redirects.py]
+hooks: [packaging/site_hooks.py]
 
 theme:
   name: material

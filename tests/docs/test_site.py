@@ -14,7 +14,6 @@ import pytest
 FIRST_PAGES = ["README.md", "guide/install.md"]
 FIRST_WORDS_MAX = 2_000
 WITHOUT_MODES = {"Start", "Guide", "Reference", "Design and contributing"}
-RELEASES_WITH_A_SITE = ["8a3b021a", "38840142"]
 OTHER_MODES = r"(?i)own[ -]loop|\blanes?\b|parallel: script|built-in model|earlier interface"
 
 
@@ -73,27 +72,6 @@ def test_the_chapters_lead_to_each_other_and_name_no_other_mode(root, config):
         assert f"({following.removeprefix('guide/')})" in text.strip().split("\n\n")[-1]
 
 
-def anchors_at(root, release, page):
-    text = subprocess.check_output(["git", "show", f"{release}:{page}"], cwd=root, text=True)
-    headings = re.findall(r"^##+ (.*)$", re.sub(r"(?ms)^```.*?^```", "", text), re.M)
-    return {re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings}
-
-
-@pytest.mark.parametrize("release", RELEASES_WITH_A_SITE)
-def test_each_page_and_heading_of_a_release_is_there_or_leads_on(root, site, release):
-    files = subprocess.check_output(["git", "ls-tree", "-r", "--name-only", release, "docs",
-                                     "CHANGELOG.md", "SECURITY.md"], cwd=root, text=True).split()
-    pages, lost = [name for name in files if name.endswith(".md")], []
-    assert len(pages) > 50
-    for page in pages:
-        address = page.removeprefix("docs/") if "/" in page else f"repository/{page}"
-        text = (site / address.replace("README", "index")).with_suffix(".html").read_text()
-        moved = re.search(r"\}\)\((\{.*\})\);\n</script></head>", text)
-        known = {*re.findall(r' id="([^"]*)"', text), *json.loads(moved[1] if moved else "{}")}
-        lost += [f"{page}#{anchor}" for anchor in anchors_at(root, release, page) - known]
-    assert not lost, "add these to packaging/moved_links.txt"
-
-
 def test_the_index_of_the_design_has_every_page(root):
     index = (root / "docs/design/README.md").read_text()
     assert [page.name for page in (root / "docs/design").glob("*.md")
@@ -134,10 +112,7 @@ def test_the_search_index_has_written_and_generated_pages(site, word, page):
 def test_broken_links_and_forgotten_pages_fail_the_build(root, config, tmp_path):
     for folder in ("docs", "packaging"):
         (tmp_path / folder).mkdir()
-    for hooks in ("site_hooks.py", "site_redirects.py"):
-        shutil.copy(root / "packaging" / hooks, tmp_path / "packaging")
-    (tmp_path / "packaging/moved_links.txt").write_text(
-        "old.md ../OUTSIDE.md#present\nolder.md README.md#nowhere\n")
+    shutil.copy(root / "packaging/site_hooks.py", tmp_path / "packaging")
     settings = (root / "mkdocs.yml").read_text().partition("\nnav:")[0]
     (tmp_path / "mkdocs.yml").write_text(f"{settings}\nnav: [README.md]\n")
     (tmp_path / "OUTSIDE.md").write_text("# Present\n")
@@ -145,10 +120,9 @@ def test_broken_links_and_forgotten_pages_fail_the_build(root, config, tmp_path)
     (tmp_path / "docs/README.md").write_text(
         "[a](../OUTSIDE.md#present) [b](../OUTSIDE.md#absent) [c](../gone.c) [d](gone.md)\n")
     result = build(tmp_path, tmp_path / "site")
-    assert result.returncode != 0 and "5 warnings" in result.stdout + result.stderr, result.stderr
-    for name in ("#absent", "gone.c", "gone.md", "forgotten.md", "#nowhere"):
+    assert result.returncode != 0 and "4 warnings" in result.stdout + result.stderr, result.stderr
+    for name in ("#absent", "gone.c", "gone.md", "forgotten.md"):
         assert name in result.stderr
-    assert '{"": "repository/OUTSIDE.html#present"}' in (tmp_path / "site/old.html").read_text()
 
 
 @pytest.mark.parametrize("page, text, findings", [
