@@ -14,7 +14,6 @@
 #include "client/group.h"
 #include "client/membership.h"
 #include "client/snapshots.h"
-#include "client/version0.h"
 
 struct viaduct {
     struct membership *member;
@@ -24,7 +23,6 @@ struct viaduct {
     struct snapshots *snapshots;
 
     /* ---- what the trainer declared; constant ---- */
-    enum caller caller;
     void (*init)(void *arg, uint64_t seed, float *arena);
     void *init_arg;
     uint64_t samples_per_pass;

@@ -19,12 +19,15 @@ static_assert((int)VIADUCT_ADAMW == (int)DECLARED_ADAMW && (int)VIADUCT_SGD == (
 
 /* The first version 1 ended here. Every field behind it may be missing, and is zero then. */
 #define CONFIG_BYTES_MIN offsetof(struct viaduct_config, optimizer)
+/* A program that does not set the size may have a pointer in its place. */
+#define CONFIG_BYTES_MAX 4096
 
 int config_take(const struct viaduct_config *from, struct viaduct_config *out, struct err *err)
 {
-    if (from->size < CONFIG_BYTES_MIN)
+    if (from->size < CONFIG_BYTES_MIN || from->size > CONFIG_BYTES_MAX)
         return err_set(err, ERR_USAGE,
-                       "viaduct_config.size is %llu: set it to sizeof(struct viaduct_config)",
+                       "viaduct_config.size is %llu: set it to sizeof(struct viaduct_config), and "
+                       "compile the program again",
                        (unsigned long long)from->size);
     const unsigned char *bytes = (const unsigned char *)from;
     for (uint64_t i = sizeof *out; i < from->size; i++)
@@ -68,11 +71,9 @@ static int describe(const struct viaduct_tensor *from, uint32_t index, struct te
         if (utf8_length(p) == 0) /* checkpoints have names as JSON */
             return err_set(err, ERR_USAGE,
                            "the name of tensor %u (the first is 0) is not valid UTF-8", index);
-    /* reserved[0] is the member `state` */
-    bool state = from->flags & VIADUCT_STATE || from->reserved[0] == 1,
-         delta = from->flags & VIADUCT_DELTA, frozen = from->flags & VIADUCT_FROZEN,
-         spare = from->reserved[0] > 1;
-    for (unsigned i = 1; i < ARRAY_LEN(from->reserved); i++)
+    bool state = from->flags & VIADUCT_STATE, delta = from->flags & VIADUCT_DELTA,
+         frozen = from->flags & VIADUCT_FROZEN, spare = false;
+    for (unsigned i = 0; i < ARRAY_LEN(from->reserved); i++)
         spare = spare || from->reserved[i];
     const uint32_t known = VIADUCT_STATE | VIADUCT_DELTA | VIADUCT_FROZEN | VIADUCT_ROUNDED;
     if (spare || from->flags & ~known || from->type > TENSOR_BOOL)

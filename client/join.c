@@ -74,17 +74,17 @@ static int join(struct viaduct *v, const struct viaduct_config *c, struct err *e
     return membership_join(v->member, offer, err);
 }
 
-static int join_as(enum caller caller, const struct viaduct_config *config, struct viaduct **out,
-                   struct viaduct_error *error)
+int viaduct_join(const struct viaduct_config *config, struct viaduct **out,
+                 struct viaduct_error *error)
 {
     struct err err = ERR_INIT;
     struct viaduct_config c;
+    *out = NULL;
     if (config_take(config, &c, &err) < 0)
         return client_error(error, &err);
     struct viaduct *v = calloc(1, sizeof *v);
     if (!v)
         return err_set(&err, ERR_NO_MEMORY, "no memory to join a run"), client_error(error, &err);
-    v->caller = caller;
     /* a script does not know that mpirun started it */
     const char *transport = c.transport ? c.transport : launch_variables_read().transport;
     c.transport = transport && *transport ? transport : NULL;
@@ -101,23 +101,6 @@ static int join_as(enum caller caller, const struct viaduct_config *config, stru
     }
     *out = v;
     return 0;
-}
-
-int viaduct_join(const struct viaduct_config *config, struct viaduct **out,
-                 struct viaduct_error *error)
-{
-    struct err err = ERR_INIT;
-    struct viaduct_config present;
-    struct viaduct_tensor *tensors;
-    enum caller caller = caller_of(config);
-    *out = NULL;
-    if (caller == CALLER_SIZED)
-        return join_as(caller, config, out, error);
-    int rc = version0_config(caller, config, &present, &tensors, &err) < 0
-                 ? client_error(error, &err)
-                 : join_as(caller, &present, out, error);
-    free(tensors);
-    return rc;
 }
 
 void viaduct_leave(struct viaduct *v)

@@ -293,7 +293,7 @@ int viaduct_next(struct viaduct *v, struct viaduct_step *out, struct viaduct_err
     }
     membership_unlock(v->member);
     if (rc == 0)
-        caller_give_step(v->caller, &step, out);
+        *out = step;
     v->in_step = rc == 0 && !step.finished;
     if (v->in_step)
         gpu_trust_step(step.step);
@@ -314,27 +314,17 @@ static int give_up(struct viaduct *v, const struct err *why, struct viaduct_erro
     return client_error(error, why);
 }
 
-static int take_totals(const struct viaduct *v, const struct viaduct_totals *given,
-                       struct viaduct_totals out[LANES_MAX], struct err *err)
-{
-    for (unsigned i = 0; i < (unsigned)(v->lanes.hi - v->lanes.lo); i++)
-        TRY(caller_totals(v->caller, given, i, &out[i], err));
-    return 0;
-}
-
-int viaduct_contribute(struct viaduct *v, const struct viaduct_totals *given,
+int viaduct_contribute(struct viaduct *v, const struct viaduct_totals *totals,
                        struct viaduct_error *error)
 {
     struct err err = ERR_INIT;
     struct lane_totals t[LANES_MAX];
     struct coll_sums sums;
-    struct viaduct_totals totals[LANES_MAX];
-    if (!v || !v->in_step || (!given && v->lanes.lo < v->lanes.hi))
+    if (!v || !v->in_step || (!totals && v->lanes.lo < v->lanes.hi))
         return client_misused(v, error,
                               "viaduct_contribute: call it once after each viaduct_next that "
                               "returns a step, with the totals of the lanes");
-    if (take_totals(v, given, totals, &err) < 0 || settings_check(v, totals, &err) < 0 ||
-        client_check_puts(v, &err) < 0)
+    if (settings_check(v, totals, &err) < 0 || client_check_puts(v, &err) < 0)
         return give_up(v, &err, error);
     for (unsigned i = 0; i < (unsigned)(v->lanes.hi - v->lanes.lo); i++)
         t[i] = (struct lane_totals){.loss_sum = totals[i].loss_sum,

@@ -18,10 +18,7 @@
  *
  * This is version 1. Later ones add functions, and fields at the end of viaduct_config, whose size
  * the caller states; a program that was compiled against this header runs with every later
- * libviaduct.so.1. Reserved fields are zero.
- *
- * Programs for version 0, which had no viaduct_config.size, run too, also when compiled against
- * this header. Without the size, viaduct_totals.weight is refused. */
+ * libviaduct.so.1. Reserved fields are zero. */
 #ifndef VIADUCT_CLIENT_VIADUCT_H
 #define VIADUCT_CLIENT_VIADUCT_H
 
@@ -87,10 +84,7 @@ struct viaduct_tensor {
     /* 0, or 1 + index of an earlier tensor of the same shape whose elements this name shares (tied
      * weights). It takes no room in the arena, and its offset is that tensor's. */
     uint32_t alias;
-    __extension__ union {
-        uint64_t reserved[4];
-        bool state; /* version 0's word for VIADUCT_STATE */
-    };
+    uint64_t reserved[4];
 };
 
 /* What a rank has of a tensor, if several ranks hold the model together: in each dimension, `count`

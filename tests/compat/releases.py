@@ -21,7 +21,7 @@ RELEASES = {
     "38840142": "388401421319949666c3ee62370531351da895eb",
     "688b4386": "688b43862b1d0371063a0032849eadd733946f8e",
 }
-FIRST = next(iter(RELEASES))
+FIRST, *_, NEWEST = RELEASES
 WITH_PYTHON = list(RELEASES)[1:]
 # These also have the audit log, registry 3, private values, and export.gate.max_total_drop.
 WITH_OWN_LOOPS = list(RELEASES)[2:]

@@ -1,51 +1,39 @@
-"""C programs of each release train with today's library, and finish the epoch that they began."""
+"""The newest release's C programs train with today's library. Runs of the first one resume."""
 from collections import defaultdict
 from pathlib import Path
 
 import harness
 import pytest
-from releases import FIRST, RELEASES, TODAY, cases, release
+from releases import FIRST, NEWEST, TODAY, release
 from stored import EPOCH_STEPS, SAMPLES, write_job
 
-VERSION0 = Path(__file__).with_name("version0_trainer.c")
+SAMPLES_TRAINER = Path(__file__).with_name("samples_trainer.c")
 
 
 def train_with(build, trainer, folder, *args, failpoint=None):
     return build.train(folder, "--worker", trainer, "export=null", *args, failpoint=failpoint)
 
 
-def same_weights_as_before(name, source, workspace, *args):
-    old = release(name)
-    binary = old.compile(source, workspace / "binary")
-    rebuilt = TODAY.compile(source, workspace / "rebuilt")
-    wanted = train_with(old, binary, write_job(workspace / "old"), *args)
-    for trainer in (binary, rebuilt):
-        got = train_with(TODAY, trainer, write_job(workspace / f"by-{trainer.name}"), *args)
-        assert got["weights_sha256"] == wanted["weights_sha256"], trainer.name
-        assert losses(workspace / f"by-{trainer.name}") == losses(workspace / "old")
-
-
 def losses(folder):
     return [line["loss"] for line in harness.json_lines(folder / "run/metrics.jsonl")]
 
 
-@pytest.mark.parametrize("name", cases(RELEASES))
-def test_example_trainer_as_binary_and_compiled_anew(name, workspace):
-    same_weights_as_before(name, release(name).tree / "tests/e2e/own_trainer.c", workspace)
+def test_example_trainer_as_binary_and_compiled_anew(workspace):
+    old = release(NEWEST)
+    source = old.tree / "tests/e2e/own_trainer.c"
+    binary = old.compile(source, workspace / "binary")
+    wanted = train_with(old, binary, write_job(workspace / "old"))
+    for trainer in (binary, TODAY.compile(source, workspace / "rebuilt")):
+        got = train_with(TODAY, trainer, write_job(workspace / f"by-{trainer.name}"))
+        assert got["weights_sha256"] == wanted["weights_sha256"], trainer.name
+        assert losses(workspace / f"by-{trainer.name}") == losses(workspace / "old")
 
 
-def test_all_of_version_0_within_its_structs(workspace):
-    same_weights_as_before(FIRST, VERSION0, workspace, "train.batch=55")  # steps are even
-
-
-def test_a_weight_without_the_size_is_refused(workspace):
-    text = (release(FIRST).tree / "tests/e2e/own_trainer.c").read_text()
-    call = "rc = viaduct_contribute("
-    (workspace / "tokens.c").write_text(text.replace(call, f"totals[0].weight = 7; {call}"))
-    trainer = TODAY.compile(workspace / "tokens.c", workspace / "tokens")
+def test_a_binary_without_the_size_is_told_the_upgrade_step(workspace):
+    trainer = release(FIRST).compile(SAMPLES_TRAINER, workspace / "trainer")
     result = TODAY.call("run", "job.yaml", "--dir", "run", "--worker", trainer, "export=null",
                         cwd=write_job(workspace / "job"), code=3)
-    assert "viaduct_totals has a weight: set viaduct_config.size" in result.stderr
+    assert "set it to sizeof(struct viaduct_config)" in " ".join(result.stderr.split())
 
 
 def assert_each_sample_once(folder, epochs):
@@ -72,9 +60,10 @@ def assert_each_sample_once(folder, epochs):
     pytest.param([(18, "ps-apply:kill:1")], harness.two_sites(1, 1)[:1], id="rollback"),
 ])
 def test_epoch_of_the_first_release_is_finished(starts, sites, workspace):
-    trainer = release(FIRST).compile(VERSION0, workspace / "trainer")
+    trainer = release(FIRST).compile(SAMPLES_TRAINER, workspace / "trainer")
     folder = write_job(workspace / "job")
     train_with(release(FIRST), trainer, folder, f"train.steps={EPOCH_STEPS + 2}")
+    TODAY.compile(SAMPLES_TRAINER, trainer)
     more = [f"sites={sites}"] if sites else []
     for steps, failpoint in starts:
         train_with(TODAY, trainer, folder, "--resume", f"train.steps={steps}", *more,

@@ -81,6 +81,9 @@ static void a_program_of_another_version_fits_or_is_told(void **state)
     c.known.size = 0;
     assert_int_equal(config_take(&c.known, &taken, &e), ERR_USAGE);
     assert_non_null(strstr(e.text, "sizeof(struct viaduct_config)"));
+    c.known.size = (uintptr_t)&t;
+    assert_int_equal(config_take(&c.known, &taken, &e), ERR_USAGE);
+    assert_non_null(strstr(e.text, "sizeof(struct viaduct_config)"));
 }
 
 /* Programs are compiled against these sizes and places; they never change. */

@@ -1,51 +1,37 @@
-/* A trainer for version 0 of viaduct.h that uses all of that header. Each struct ends where its
- * memory does, and begins as garbage, of which only version 0's members are set. It appends
- * "step lane pass sample..." for each lane to the file `samples` beside the run directory. */
+/* A trainer that appends "step lane pass sample..." for each lane to the file `samples` beside the
+ * run directory. It also compiles with the first release's viaduct.h, and shows the upgrade. */
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
-#include <sys/mman.h>
-#include <unistd.h>
 
 #include "client/viaduct.h"
 
 enum { SAMPLES = 330, BINS = 16, LANES = 4, ARENA_FLOATS = 128 };
-
-static void *before_guard(size_t size_bytes)
-{
-    size_t page = (size_t)sysconf(_SC_PAGESIZE);
-    char *at = mmap(NULL, 2 * page, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
-    if (at == MAP_FAILED || mprotect(at + page, page, PROT_NONE) < 0)
-        abort();
-    memset(at, 0x4a, page);
-    return at + page - size_bytes;
-}
 
 static void first_weights(void *arg, uint64_t seed, float *arena)
 {
     arena[0] = *(const float *)arg + (float)seed;
 }
 
-static struct viaduct_config *make_config(void)
+static struct viaduct_config make_config(void)
 {
     static float first = 0.5f;
-    struct viaduct_tensor *t = before_guard(2 * sizeof *t);
-    struct viaduct_config *c = before_guard(sizeof *c);
-    for (unsigned i = 0; i < 2; i++) {
-        t[i].name = i ? "mean" : "weight";
-        t[i].state = i == 1;
-        t[i].dim_count = 1;
-        t[i].dims[0] = BINS;
-    }
-    c->run_dir = getenv("VIADUCT_RUN");
-    c->site = c->transport = c->data_sha256 = NULL;
-    c->rank = c->incarnation = -1;
-    c->tensor = t;
-    c->tensor_count = 2;
-    c->samples_per_pass = SAMPLES;
-    c->model_json = NULL;
-    c->init = first_weights;
-    c->arg = &first;
+    static struct viaduct_tensor t[] = {{.name = "weight", .dim_count = 1, .dims = {BINS}},
+                                        {.name = "mean", .dim_count = 1, .dims = {BINS}}};
+    struct viaduct_config c = {.run_dir = getenv("VIADUCT_RUN"),
+                               .rank = -1,
+                               .incarnation = -1,
+                               .tensor = t,
+                               .tensor_count = 2,
+                               .samples_per_pass = SAMPLES,
+                               .init = first_weights,
+                               .arg = &first};
+#if VIADUCT_API_VERSION >= 1
+    c.size = sizeof c;
+    t[1].flags = VIADUCT_STATE;
+#else
+    t[1].state = true;
+#endif
     return c;
 }
 
@@ -68,9 +54,7 @@ static int train_lane(struct viaduct *v, const struct viaduct_step *step, uint32
         return -3;
     }
     memset(gradient, 0, sizeof gradients[lane]);
-    totals->loss_sum = 0;
-    totals->samples = count;
-    totals->correct = totals->nonfinite = 0;
+    *totals = (struct viaduct_totals){.samples = count};
     fprintf(log, "%llu %u %u", (unsigned long long)step->step, lane, pass);
     for (uint32_t i = 0; i < count; i++) {
         uint64_t sample = viaduct_sample(v, first + i);
@@ -87,29 +71,28 @@ static int train_lane(struct viaduct *v, const struct viaduct_step *step, uint32
 
 int main(void)
 {
-    struct viaduct_config *config = make_config();
-    struct viaduct_error *error = before_guard(sizeof *error);
-    struct viaduct_step *step = before_guard(sizeof *step);
-    struct viaduct_totals *all = before_guard(LANES * sizeof *all);
+    const struct viaduct_config config = make_config();
+    struct viaduct_error error;
+    struct viaduct_step step;
+    struct viaduct_totals totals[LANES];
     struct viaduct *v = NULL;
     char path[4096];
-    snprintf(path, sizeof path, "%s/../samples", config->run_dir ? config->run_dir : ".");
+    (void)snprintf(path, sizeof path, "%s/../samples", config.run_dir ? config.run_dir : ".");
     FILE *log = fopen(path, "a");
     if (!log)
         return 1;
-    int rc = viaduct_join(config, &v, error);
+    int rc = viaduct_join(&config, &v, &error);
     if (rc == 0 && (viaduct_elements(v) > ARENA_FLOATS || viaduct_lanes(v) != LANES))
         abort();
-    while (rc == 0 && (rc = viaduct_next(v, step, error)) == 0 && !step->finished) {
-        struct viaduct_totals *totals = all + LANES - (step->lane_hi - step->lane_lo);
-        for (uint32_t lane = step->lane_lo; rc == 0 && lane < step->lane_hi; lane++)
-            rc = train_lane(v, step, lane, &totals[lane - step->lane_lo], log, error);
+    while (rc == 0 && (rc = viaduct_next(v, &step, &error)) == 0 && !step.finished) {
+        for (uint32_t lane = step.lane_lo; rc == 0 && lane < step.lane_hi; lane++)
+            rc = train_lane(v, &step, lane, &totals[lane - step.lane_lo], log, &error);
         viaduct_data_wait(v, 0);
-        rc = rc < 0 ? rc : viaduct_contribute(v, totals, error);
+        rc = rc < 0 ? rc : viaduct_contribute(v, totals, &error);
     }
     viaduct_leave(v);
     fclose(log);
     if (rc < 0)
-        fprintf(stderr, "version0_trainer: %.700s\n", error->text);
+        fprintf(stderr, "samples_trainer: %.700s\n", error.text);
     return rc == 0 ? 0 : rc == -11 ? 75 : 1;
 }
