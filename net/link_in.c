@@ -33,20 +33,48 @@ static int check_certificate(struct link *link, const struct msg_hello *peer, st
     return link_check_expiry(link, err);
 }
 
-/* The ranks of two releases misread each other, or train by different rules. */
-static int check_release(const struct msg_hello *agent, const struct msg_hello *coordinator,
-                         struct err *err)
+enum { END_NAME_BYTES = 128 };
+
+/* Names one end of a link as the place that a person can upgrade. site: "" if it is not known. */
+static void name_end(const struct msg_hello *end, const char *site, char out[END_NAME_BYTES])
 {
-    if (agent->who.role != ROLE_AGENT || coordinator->who.role != ROLE_COORDINATOR ||
-        !*agent->build || !*coordinator->build || strcmp(agent->build, coordinator->build) == 0)
+    const char *part = end->who.role == ROLE_WORKER ? "the libviaduct of a rank at " : "";
+    if (end->who.role == ROLE_COORDINATOR)
+        (void)snprintf(out, END_NAME_BYTES, "the machine of `viaduct run`");
+    else if (end->who.role == ROLE_CLI || access_person(site))
+        (void)snprintf(out, END_NAME_BYTES, "the machine of this login");
+    else
+        (void)snprintf(out, END_NAME_BYTES, "%s%s%.64s", part, *site ? "site " : "this site", site);
+}
+
+/* Refuses a peer of another release, and names the end to upgrade. Two releases would misread each
+ * other, or train by different rules. A command on the run's own machine passes, because a person
+ * who has upgraded too early must still be able to stop the run. */
+static int check_release(const struct link *link, const struct msg_hello *peer, struct err *err)
+{
+    const struct msg_hello *we = &link->hello;
+    const bool is_command = link->local && (peer->who.role == ROLE_CLI || we->who.role == ROLE_CLI);
+    if (is_command || strcmp(peer->build, we->build) == 0)
+        return 0;
+    char ours[END_NAME_BYTES], theirs[END_NAME_BYTES];
+    name_end(we, "", ours);
+    name_end(peer, link->peer_site, theirs);
+    return err_set(err, ERR_DENIED,
+                   "%s has Viaduct %s, but %s has %s; upgrade %s, because all parts of a run need "
+                   "the same release",
+                   theirs, peer->build, ours, we->build,
+                   strverscmp(peer->build, we->build) < 0 ? theirs : ours);
+}
+
+static int check_frames(const struct msg_hello *peer, const struct msg_hello *we, struct err *err)
+{
+    if (MIN(peer->version_max, we->version_max) >= MAX(peer->version_min, we->version_min))
         return 0;
     return err_set(err, ERR_DENIED,
-                   "this site has Viaduct %s, but the coordinator has %s; upgrade %s, because all "
-                   "sites need the same release",
-                   agent->build, coordinator->build,
-                   strverscmp(agent->build, coordinator->build) < 0
-                       ? "this site"
-                       : "the machine of `viaduct run`");
+                   "the peer (%s) supports protocol versions %u to %u, this process (%s) "
+                   "supports %u to %u; install the same version on all machines",
+                   peer->build, peer->version_min, peer->version_max, we->build, we->version_min,
+                   we->version_max);
 }
 
 static int check_hello(struct link *link, const struct msg_hello *peer, struct err *err)
@@ -56,14 +84,6 @@ static int check_hello(struct link *link, const struct msg_hello *peer, struct e
         return err_set(err, ERR_DENIED,
                        "the peer belongs to job %s, this process belongs to job %s", peer->job,
                        we->job);
-    if (MIN(peer->version_max, we->version_max) < MAX(peer->version_min, we->version_min))
-        return err_set(err, ERR_DENIED,
-                       "the peer (%s) supports protocol versions %u to %u, this process (%s) "
-                       "supports %u to %u; install the same version on all machines",
-                       peer->build, peer->version_min, peer->version_max, we->build,
-                       we->version_min, we->version_max);
-    TRY(check_release(peer, we, err));
-    TRY(check_release(we, peer, err));
     bool one_asks = peer->who.role == ROLE_JOIN || we->who.role == ROLE_JOIN,
          one_answers = peer->who.role == ROLE_COORDINATOR || we->who.role == ROLE_COORDINATOR;
     /* a hub that has taken over answers with the certificate of its site's agent */
@@ -77,7 +97,10 @@ static int check_hello(struct link *link, const struct msg_hello *peer, struct e
             role_word(peer->who.role), role_word(we->who.role));
     if (peer->who.role == ROLE_NONE)
         return err_set(err, ERR_DENIED, "the peer has no role");
-    return link->tls ? check_certificate(link, peer, err) : 0;
+    if (link->tls)
+        TRY(check_certificate(link, peer, err));
+    TRY(check_release(link, peer, err));
+    return check_frames(peer, we, err);
 }
 
 /* Tells the dialing end why, in place of our HELLO. */

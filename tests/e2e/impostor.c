@@ -122,7 +122,7 @@ static int knock(struct impostor *me, const char *run, const char *site, const c
                                             role == ROLE_PS && strcmp(me->deed, "slot-before") != 0,
                                             role == ROLE_PS};
     snprintf(me->hello.job, sizeof me->hello.job, "%s", dir.job);
-    snprintf(me->hello.build, sizeof me->hello.build, "impostor");
+    snprintf(me->hello.build, sizeof me->hello.build, "%s", VIADUCT_VERSION);
     int rc = loop_new(&me->loop, err);
     if (rc == 0)
         rc = net_dial(me->loop, address, identity, &me->hello, &ops, me, &me->link, err);

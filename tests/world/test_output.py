@@ -153,11 +153,13 @@ def test_a_flood_at_one_node_stays_below_the_rate_and_hides_no_other_rank(worksp
 def test_a_site_that_joined_with_an_earlier_release_must_agree(workspace, monkeypatch):
     old = releases.release("38840142")
     world = Living(workspace, [3], hub=True)
-    run = world.start()
     with monkeypatch.context() as patch:
         patch.setattr(harness, "PROGRAM", str(old.program))
-        join = world.join("a")
-    assert join.wait(world.patience_s) == 5
+        run, join = world.start(), world.join("a")
+        world.wait_for(lambda: list(workspace.glob("join-a/log/agent*")))
+        harness.kill_together({run.pid, join.pid, *harness.below(workspace)})
+        run.wait(), join.wait()
+    run = world.start("--resume")
     joins = [world.join("a"), world.join("b")]
     world.wait_for(lambda: lines(world.dir, "b") and "rank 0 of 2" in world.output("a"))
     world.release(3)

@@ -8,7 +8,6 @@ import sys
 
 import harness
 import pytest
-from compat import releases
 from world.runs import World
 from world.test_life import Living
 
@@ -488,17 +487,3 @@ def test_only_a_maintainer_applies_from_another_machine(workspace):
     entries = map(json.loads, (world.dir / "audit.jsonl").read_text().splitlines())
     assert any("maintainer (maintainer" in each["who"] and "proposes version 2" in each["text"]
                for each in entries)
-
-
-@pytest.mark.full
-@pytest.mark.parametrize("older", ["this site", "the machine of `viaduct run`"],
-                         ids=["site", "coordinator"])
-def test_two_releases_name_the_one_to_upgrade(workspace, monkeypatch, older):
-    world = Living(workspace, ranks=(1,), hub=True)
-    programs = [harness.PROGRAM, str(releases.release("688b4386").program)]
-    coordinator, site = programs if older == "this site" else reversed(programs)
-    monkeypatch.setattr(harness, "PROGRAM", coordinator)
-    run = world.start()
-    monkeypatch.setattr(harness, "PROGRAM", site)
-    assert world.join("a").wait(30) == 5, world.story()
-    assert f"upgrade {older}," in world.terminal() and run.poll() is None

@@ -66,10 +66,7 @@ static void stray(const char *address, const struct identity *identity, struct p
     static const struct link_ops ops = {stray_opened, stray_message, stray_closed};
     struct err e = ERR_INIT;
     struct link *link;
-    *s = (struct stray){
-        .m = m,
-        .hello = {
-            .version_min = FRAME_VERSION, .version_max = FRAME_VERSION, .who = who, .job = JOB}};
+    *s = (struct stray){.m = m, .hello = hello_from(who, JOB)};
     assert_ok(loop_new(&s->loop, &e));
     assert_ok(net_dial(s->loop, address, identity, &s->hello, &ops, s, &link, &e));
     loop_run(s->loop);
@@ -160,10 +157,7 @@ static struct result against(struct msg_insite bad, size_t bad_size)
     char segment[COLL_SEGMENT_BYTES];
     struct rogue r = {.bad = bad,
                       .bad_size = bad_size,
-                      .s.hello = {.version_min = FRAME_VERSION,
-                                  .version_max = FRAME_VERSION,
-                                  .who = {ROLE_WORKER, 1, 0, 7},
-                                  .job = JOB}};
+                      .s.hello = hello_from((struct process_id){ROLE_WORKER, 1, 0, 7}, JOB)};
     struct err e = ERR_INIT;
     struct identity *identity;
     struct link *link;

@@ -23,6 +23,25 @@ static void wrong_version(void **state)
     refused(*state, false, NULL, NULL, &h);
 }
 
+static void an_older_release_is_named(void **state)
+{
+    struct bench *b = *state;
+    struct msg_hello h = hello_of(ROLE_WORKER, "job-a");
+    strcpy(h.build, "0.1.0");
+    h.version_min = h.version_max = 3;
+    refused(b, true, b->worker, b->ps, &h);
+    assert_non_null(strstr(b->dialer.why.text, "upgrade the libviaduct of a rank at site here,"));
+}
+
+static void a_newer_release_is_told_from_an_older_one_by_number(void **state)
+{
+    struct bench *b = *state;
+    struct msg_hello h = hello_of(ROLE_WORKER, "job-a");
+    strcpy(h.build, "0.100.0");
+    refused(b, false, NULL, NULL, &h);
+    assert_non_null(strstr(b->server.why.text, "upgrade this site,"));
+}
+
 static void wrong_authority_of_dialer(void **state)
 {
     struct bench *b = *state;
@@ -400,6 +419,8 @@ int main(void)
     const struct CMUnitTest tests[] = {
         T(wrong_job),
         T(wrong_version),
+        T(an_older_release_is_named),
+        T(a_newer_release_is_told_from_an_older_one_by_number),
         T(wrong_authority_of_dialer),
         T(wrong_authority_of_server),
         T(server_alone_refuses),
