@@ -203,16 +203,12 @@ static bool superseded(struct agent *a)
     return true;
 }
 
-/* A visiting MPI world has its own size. A coordinator of an older build takes the spec's, and MPI
- * refuses another. */
-static int say_ranks(struct agent *a, struct link *link, const struct msg_hello *peer,
-                     struct err *err)
+/* A visiting MPI world has its own size. */
+static int say_ranks(struct agent *a, struct link *link, struct err *err)
 {
     struct msg_brings m = {.ranks =
                                (uint16_t)MAX(launch_variables_read().mpi_world_ranks.value, 0)};
-    return a->world && m.ranks && peer->features & FEATURE_BRINGS
-               ? link_send(link, MSG_BRINGS, 0, &m, NULL, 0, err)
-               : 0;
+    return a->world && m.ranks ? link_send(link, MSG_BRINGS, 0, &m, NULL, 0, err) : 0;
 }
 
 static void on_opened(void *arg, struct link *link, const struct msg_hello *peer)
@@ -240,13 +236,13 @@ static void on_opened(void *arg, struct link *link, const struct msg_hello *peer
             m->alive[m->alive_count++] = k->who;
     }
     struct err err = ERR_INIT;
-    if (version_tell(a, link, peer, &err) < 0 || say_ranks(a, link, peer, &err) < 0 ||
+    if (version_tell(a, link, peer, &err) < 0 || say_ranks(a, link, &err) < 0 ||
         link_send(link, MSG_JOIN, 0, m, NULL, 0, &err) < 0)
         log_warn(&a->log, "%s", err.text);
     free(m);
     a->joined = a->accepted = true;
     a->cadence = (struct cadence){0};
-    leader_joined(a, peer);
+    leader_joined(a);
     a->lost_since_ms = 0;
     if (!launch_variables_read().host_address)
         link_own_host(link, a->children.host_address, sizeof a->children.host_address);

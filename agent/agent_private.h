@@ -164,7 +164,7 @@ void routes_closed(struct agent *a, const struct link *link); /* while a->joined
 int leader_begin(struct agent *a, struct err *err); /* before it reads spec and certificates */
 bool leader_has_changed(const struct agent *a);
 void leader_look(struct agent *a); /* ends this agent if so */
-void leader_joined(struct agent *a, const struct msg_hello *coordinator);
+void leader_joined(struct agent *a);
 void leader_heard(struct agent *a, const struct msg_mirror *m);
 void leader_store(struct agent *a);                           /* the mirror, if that is due */
 void leader_protect(const struct agent *a, uint32_t seconds); /* as shm_keep */

@@ -113,12 +113,12 @@ void leader_store(struct agent *a)
     l->has_news = !l->busy;
 }
 
-void leader_joined(struct agent *a, const struct msg_hello *coordinator)
+void leader_joined(struct agent *a)
 {
     struct leader *l = &a->leader;
     struct msg_mirror m = {.generation = l->mirror.generation, .step = l->mirror.step};
     l->has_view = false;
-    if (l->number && m.step && coordinator->features & FEATURE_MIRROR)
+    if (l->number && m.step)
         agent_tell(a, MSG_MIRROR, &m);
 }
 

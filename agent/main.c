@@ -276,8 +276,7 @@ static int set_up(struct agent *a, struct err *err)
     a->hello =
         hello_from((struct process_id){.role = ROLE_AGENT, .site = a->site_index, .index = a->node},
                    a->run.job);
-    a->hello.features |=
-        FEATURE_NOTICES | FEATURE_MIRROR | (renewal_is_ours(a) ? FEATURE_ACCESS : 0);
+    a->hello.features |= renewal_is_ours(a) ? FEATURE_ACCESS : 0;
     TRY(keys_check_node(a, err));
     if (a->node == 0 && !a->job.spec.own_loop) /* there the ranks publish checkpoints */
         TRY(publisher_open(a->loop, &a->log, a->run.path, a->site, a->site_index, &a->job.spec,

@@ -22,7 +22,7 @@ void renewal_ask(struct agent *a)
     struct err err = ERR_INIT;
     struct pem request;
     a->renew_ms = loop_now_ms(a->loop) + RETRY_MS;
-    if (!renewal_is_ours(a) || !(link_peer(a->link)->features & FEATURE_ACCESS))
+    if (!renewal_is_ours(a))
         return;
     const struct msg_renew m = {
         (uint64_t)identity_facts(tls_of(a, tls), a->site, ROLE_AGENT).until_s};

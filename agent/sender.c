@@ -201,7 +201,6 @@ void sender_open(struct agent *a)
                                  .stream = consent.stream,
                                  .count = count,
                                  .credit_bytes = node_bytes_per_s(a) * BURST_S};
-    a->hello.features |= FEATURE_PRINTED;
     find_floors(a);
     if (count)
         timer_start(a->loop, SEND_MS, SEND_MS, on_timer, a);
@@ -216,7 +215,7 @@ void sender_close(struct agent *a)
 void sender_accepted(struct agent *a)
 {
     struct sender *s = a->sender;
-    if (!s || s->has_greeted || !(link_peer(a->link)->features & FEATURE_PRINTED))
+    if (!s || s->has_greeted)
         return;
     s->has_greeted = true;
     agent_tell(a, MSG_PRINTED,

@@ -96,7 +96,7 @@ const char *output_policy_cause(enum output_policy policy)
     case OUTPUT_NOT_AGREED: return "it first joined with an earlier release, and has not agreed";
     case OUTPUT_ENCRYPTED: return "the run is encrypted, and logs are stored in plain";
     case OUTPUT_WITH_MPIRUN: return "mpirun has started its ranks, and prints their output";
-    default: return "it runs an earlier release";
+    default: return "it ran an earlier release";
     }
 }
 

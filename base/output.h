@@ -32,7 +32,7 @@ enum output_policy {
     OUTPUT_NOT_AGREED,
     OUTPUT_ENCRYPTED,
     OUTPUT_WITH_MPIRUN,
-    OUTPUT_OLD_RELEASE,
+    OUTPUT_OLD_RELEASE, /* only in the logs that release 0.5.0 has stored */
     OUTPUT_POLICIES
 };
 enum output_policy output_policy_of(enum output_choice choice, bool encrypts, bool has_mpirun);

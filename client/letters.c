@@ -271,30 +271,10 @@ int membership_value(struct membership *m, const char *name, uint64_t round, dou
     return 0;
 }
 
-/* A coordinator of an earlier release would close the link at such a name. */
-static void drop_unknown_names(struct membership *m)
-{
-    static const struct msg_notice dropped = {
-        .kind = "metric_dropped",
-        .text = "values whose names are not ASCII are dropped, because the coordinator has an "
-                "earlier release of Viaduct. Upgrade it, or rename the values"};
-    unsigned kept = 0;
-    for (unsigned i = 0; i < m->given_count; i++)
-        if (value_name_is_ascii(m->given[i].name))
-            m->given[kept++] = m->given[i];
-    if (kept < m->given_count && !m->has_dropped_names) {
-        membership_send(m, MSG_NOTICE, &dropped, NULL, 0);
-        m->has_dropped_names = true;
-    }
-    m->given_count = kept;
-}
-
 void membership_tell_values(struct membership *m)
 {
     if (m->given_count == 0)
         return;
-    if ((ps_member_features(m->member) & (FEATURE_VALUES | FEATURE_UTF8_NAMES)) == FEATURE_VALUES)
-        drop_unknown_names(m);
     struct msg_values values = {.generation = m->is.view.generation};
     for (unsigned at = 0; at < m->given_count; at += values.count) {
         values.count = (uint8_t)MIN(m->given_count - at, (unsigned)VALUES_LIMIT);

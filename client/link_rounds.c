@@ -66,10 +66,7 @@ static void execute(struct viaduct_link *l)
         const struct rank_action *a = &l->out.action[i];
         if (a->kind == RANK_PULL) {
             failpoint(FAIL_WORKER_PULL);
-            struct msg_pull pull = a->u.pull;
-            pull.early = pull.early && ps_peers_features(membership_peers(l->member), a->slot) &
-                                           FEATURE_EARLY_SUMS;
-            membership_send_slot(l->member, a->slot, MSG_PULL, &pull, NULL, 0);
+            membership_send_slot(l->member, a->slot, MSG_PULL, &a->u.pull, NULL, 0);
         } else if (a->kind == RANK_OFFER) {
             membership_send_slot(l->member, a->slot, MSG_OFFER, &a->u.offer, NULL, 0);
         } else if (a->kind == RANK_CONTRIBUTE && a->slot < SLOTS_LIMIT) {

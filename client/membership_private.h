@@ -34,7 +34,6 @@ struct membership {
     /* values that are not yet told; and the names that the trainer has used */
     struct given_value *given;
     unsigned given_count, given_room, value_names;
-    bool has_dropped_names;
     char value_name[VALUE_NAMES_LIMIT][VALUE_NAME_BYTES];
 };
 

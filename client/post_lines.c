@@ -215,8 +215,6 @@ static int check_server(const struct post_line *line, const struct msg_hello *pe
         return err_set(err, ERR_DENIED, "another process answers at %s", line->address);
     if (is->instance != expected->instance)
         return err_set(err, ERR_ABORTED, "it has restarted, and its messages are gone");
-    if (!(peer->features & FEATURE_RELAY))
-        return err_set(err, ERR_DENIED, "it is too old; install the same version on all machines");
     return 0;
 }
 

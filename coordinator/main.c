@@ -215,13 +215,9 @@ static int listen_all(struct shell *s, struct err *err)
 {
     char address[ADDRESS_LIMIT];
     s->hello = hello_from((struct process_id){.role = ROLE_COORDINATOR}, s->run.job);
-    s->hello.features = FEATURE_TIMES | FEATURE_BRINGS | FEATURE_READY | FEATURE_SILENCE |
-                        FEATURE_VALUES | FEATURE_PROGRESS | FEATURE_SEALS | FEATURE_NOTICES |
-                        FEATURE_PULSE | FEATURE_MIRROR | FEATURE_ACCESS | FEATURE_NODE_KEY |
-                        FEATURE_PRINTED | FEATURE_UTF8_NAMES;
-    s->hello.features |= s->versions ? FEATURE_VERSIONS : 0;
-    if (job_saves_connections(&s->job.spec)) /* its parents and servers do no long work */
-        s->hello.features &= ~(uint64_t)FEATURE_PULSE;
+    s->hello.features = s->versions ? FEATURE_VERSIONS : 0;
+    if (!job_saves_connections(&s->job.spec)) /* else its parents and servers do no long work */
+        s->hello.features |= FEATURE_PULSE;
     struct crypt_keys keys = {0};
     if (s->job.spec.encryption.key)
         TRY(crypt_keys_find(s->run.path, &keys, err));

@@ -96,8 +96,8 @@ static bool ask(struct shell *s, unsigned site)
         return now_ms - s->started_ms < s->config.lease_ms;
     if (!agent->has_version) {
         refuse(s, site,
-               "has joined with an earlier release, and cannot receive a version. Install this "
-               "release there, and join with a new token");
+               "has joined with an earlier release, and cannot receive a version. Join it "
+               "again with a new token");
     } else if (!v->asked_ms[site] || now_ms - v->asked_ms[site] > ASK_AGAIN_MS) {
         const struct msg_notice m = {.kind = VERSION_PROPOSED, .step = v->proposed};
         (void)link_send(agent->link, MSG_NOTICE, 0, &m, NULL, 0, &(struct err)ERR_INIT);

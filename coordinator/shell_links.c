@@ -489,7 +489,6 @@ static void on_work(struct shell *s, struct member *me, enum msg_type type, void
     const struct process_id who = me->who;
     if (type == MSG_JOIN) {
         if (shell_join(s, me, m, payload, size)) {
-            shell_output_joined(s, me);
             shell_run(s);
             shell_tell_gang(s, who);
             shell_follow_drains(s, who);

@@ -14,7 +14,7 @@ void shell_mirror(struct shell *s)
         struct member *to = &s->member[i];
         struct err err = ERR_INIT;
         if (!to->link || !to->joined || to->who.role != ROLE_AGENT ||
-            !shell_visits(s, to->who.site) || !(link_peer(to->link)->features & FEATURE_MIRROR))
+            !shell_visits(s, to->who.site))
             continue;
         bool wants_step = to->who.index == 0 && to->mirror.step != m.step &&
                           link_queued(to->link) < QUEUED_BYTES_MAX;

@@ -127,13 +127,6 @@ static bool may_send(const struct shell *s, const struct member *me)
     return s->job.spec.torchrun && me->who.role == ROLE_AGENT && shell_visits(s, me->who.site);
 }
 
-void shell_output_joined(struct shell *s, const struct member *me)
-{
-    if (may_send(s, me) && !(link_peer(me->link)->features & FEATURE_PRINTED))
-        take(s, me, &(struct msg_printed){.kind = PRINTED_POLICY, .policy = OUTPUT_OLD_RELEASE},
-             (struct bytes){0});
-}
-
 void shell_output_take(struct shell *s, const struct member *me, const struct msg_printed *m,
                        struct bytes lines)
 {
@@ -151,8 +144,7 @@ void shell_output_take(struct shell *s, const struct member *me, const struct ms
 static bool is_awaited(const struct shell *s)
 {
     for (const struct member *m = s->member; m < s->member + s->member_end; m++)
-        if (m->link && m->joined && may_send(s, m) &&
-            link_peer(m->link)->features & FEATURE_PRINTED)
+        if (m->link && m->joined && may_send(s, m))
             return true;
     return s->output && s->output->first;
 }

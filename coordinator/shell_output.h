@@ -5,7 +5,6 @@
 
 #include "coordinator/shell.h"
 
-void shell_output_joined(struct shell *s, const struct member *me);
 void shell_output_take(struct shell *s, const struct member *me, const struct msg_printed *m,
                        struct bytes lines);
 /* After the loop has stopped: runs it for a few seconds more, while last lines are on their way.

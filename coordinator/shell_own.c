@@ -75,8 +75,7 @@ static void tell_visitors(struct shell *s, unsigned sites, const struct msg_noti
         const struct member *to = &s->member[i];
         struct err err = ERR_INIT;
         bool wants = to->link && to->joined && to->who.role == ROLE_AGENT && to->who.index == 0 &&
-                     shell_visits(s, to->who.site) && sites >> to->who.site & 1 &&
-                     link_peer(to->link)->features & FEATURE_NOTICES;
+                     shell_visits(s, to->who.site) && sites >> to->who.site & 1;
         if (wants && link_send(to->link, MSG_NOTICE, 0, m, NULL, 0, &err) < 0)
             log_warn(&s->log, "%s", err.text);
     }

@@ -146,7 +146,7 @@ static void hear_has(struct shell *s, struct member *me, uint64_t id)
         log_warn(&s->log, "%s", err.text);
 }
 
-/* An agent that names no version has a folder of an earlier release, or is one. */
+/* An agent that names no version has a folder that an earlier release has filled. */
 static void hear_join(struct shell *s, const struct member *me)
 {
     struct err err = ERR_INIT;

@@ -11,7 +11,6 @@
 
 #include "net/buffer.h"
 
-/* Another layout needs another CELLS_FILE_BYTES, so that other releases refuse the file. */
 #define CELLS 64u                           /* numbered from 1 */
 #define CELL_BYTES ((size_t)1088 << 10)     /* the largest payload of MSG_MAIL */
 #define CELLS_FLAG_BYTES ((size_t)64 << 10) /* whole pages on each platform, as is a cell */

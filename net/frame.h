@@ -8,8 +8,8 @@
 #include "net/net.h"
 
 #define FRAME_ALIGN 16u
-/* Between two ends with FEATURE_BULK, a payload of this size has 0 as its checksum. TLS already
- * authenticates each byte between machines, and a local socket only copies memory. */
+/* A payload of this size has 0 as its checksum. TLS already authenticates each byte
+ * between machines, and a local socket only copies memory. */
 #define FRAME_BULK_BYTES (32u << 10)
 
 struct frame_head {

@@ -2,7 +2,7 @@
  * order, the wake-ups and the death of the peer.
  *
  * The file travels beside the bytes of the first large payload. The kernel drops it if the peer
- * does not ask for it, as earlier releases do not. Its cells then stay unused. */
+ * does not ask for it, or has no descriptor left. Its cells then stay unused. */
 #include "net/link_private.h"
 
 static_assert(MAIL_PAYLOAD_BYTES <= CELL_BYTES, "each message of a rank fits into a cell");

@@ -162,7 +162,6 @@ static struct link *link_new(struct loop *l, const char *address, bool local,
     link->local = local;
     link->identity = identity;
     link->hello = *hello;
-    link->hello.features |= FEATURE_BULK;
     if (!local && loop_rdma(l)->site[0])
         link->hello.features |= FEATURE_RDMA;
     link->ops = *ops;

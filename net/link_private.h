@@ -104,8 +104,7 @@ struct link {
 /* Whether such a frame goes without a checksum of its contents (net/frame.h). */
 static inline bool link_is_bulk(const struct link *link, size_t payload_bytes)
 {
-    return link->state == LINK_OPEN && link->peer.features & FEATURE_BULK &&
-           payload_bytes >= FRAME_BULK_BYTES;
+    return link->state == LINK_OPEN && payload_bytes >= FRAME_BULK_BYTES;
 }
 
 /* link.c */

@@ -252,8 +252,8 @@ struct msg_pull {
     uint64_t version;
     uint32_t block_first, block_count;
     bool moving; /* without blocks of frozen tensors, which who asks has */
-    /* With FEATURE_EARLY_SUMS. Until the version is published, PULL_EARLY brings these blocks in
-     * their order, as all sites give them. Then PULL_OK comes, without blocks. */
+    /* Until the version is published, PULL_EARLY brings these blocks in their order, as all sites
+     * give them. Then PULL_OK comes, without blocks. */
     bool early;
 };
 
@@ -337,8 +337,7 @@ struct msg_enrol {
 struct msg_enrolled {
     char name[128];
 };
-/* agent of a visiting site -> coordinator, before JOIN: its gang is an MPI world of this size
- * (FEATURE_BRINGS) */
+/* agent of a visiting site -> coordinator, before JOIN: its gang is an MPI world of this size */
 struct msg_brings {
     uint16_t ranks;
 };
@@ -384,8 +383,7 @@ struct msg_insite {
 };
 
 /* Where the time of a step went, as one rank (checkpoint: one copy of a shard) measured it. Told
- * beside the protocol: nothing waits for it, what is lost stays lost. Sent only to a coordinator
- * whose HELLO has FEATURE_TIMES, so that version 1 stays version 1. */
+ * beside the protocol: nothing waits for it, what is lost stays lost. */
 enum time_part { TIME_COMPUTE, TIME_INSIDE, TIME_BETWEEN, TIME_DATA, TIME_CHECKPOINT, TIME_PARTS };
 struct step_times {
     uint64_t round; /* of an own loop: the step, from 1 */
@@ -397,7 +395,7 @@ struct msg_times {
     struct step_times step[TIMES_LIMIT];
 };
 
-/* rank -> coordinator with FEATURE_PROGRESS: how far it is in the round of local steps that begins
+/* rank -> coordinator: how far it is in the round of local steps that begins
  * with this version. An own loop reports a contribution, or else the step of a seal as `saved`. */
 struct msg_progress {
     uint64_t version;
@@ -407,8 +405,7 @@ struct msg_progress {
     bool contributed;
 };
 
-/* Values that a trainer gives itself (viaduct_value), beside the protocol like the times. Only to a
- * coordinator that has FEATURE_VALUES. */
+/* Values that a trainer gives itself (viaduct_value), beside the protocol like the times. */
 struct given_value {
     uint64_t round; /* under way when it was given */
     char name[VALUE_NAME_BYTES];
@@ -420,16 +417,14 @@ struct msg_values {
     struct given_value value[VALUES_LIMIT];
 };
 
-/* A rank without lanes says that its links to all primaries are open, and warm (MSG_WARM). Likewise
- * only to a coordinator that has FEATURE_READY. */
+/* A rank without lanes says that its links to all primaries are open, and warm (MSG_WARM). */
 struct msg_ready {
     struct process_id who;
 };
 
 /* Rank -> shard at another site, and back: bytes that mean nothing, so that TCP knows what the link
  * takes before a round waits for it. One way after the other: data that comes makes the
- * acknowledgements of data that goes late, which looks like a full link. Only to a shard that has
- * FEATURE_WARM. */
+ * acknowledgements of data that goes late, which looks like a full link. */
 /* from a rank: bytes that the shard shall send, WARM_BYTES_MAX at most; from a shard: that still
  * come */
 struct msg_warm {
@@ -438,8 +433,7 @@ struct msg_warm {
 #define WARM_BYTES_MAX (4u << 20)
 #define WARM_PIECE_BYTES 65536u
 
-/* Two messages that name the silent links of a process, beside the protocol. Only to a coordinator
- * that has FEATURE_SILENCE. */
+/* Two messages that name the silent links of a process, beside the protocol. */
 struct msg_silent { /* a connection between them was dead; who dials dials again */
     struct process_id who, to;
     char text[TEXT_LIMIT];
@@ -481,14 +475,14 @@ struct msg_piece {
     char text[TEXT_LIMIT];
 };
 
-/* coordinator of an own loop -> agents of joined sites with FEATURE_MIRROR: where its log stands.
+/* coordinator of an own loop -> agents of joined sites: where its log stands.
  * After its JOIN, such an agent sends the last one to a hub that has taken over. */
 struct msg_mirror {
     uint32_t generation;
     uint64_t step; /* committed and sealed; 0: as said before */
 };
 
-/* rank -> coordinator with FEATURE_NOTICES: something that the user should read once */
+/* rank -> coordinator: something that the user should read once */
 #define NOTICE_KIND_BYTES 32
 /* This kind is only for the status: what the site waits for now, or "". It replaces the last. */
 #define NOTICE_WAITS_FOR "waits for"
@@ -546,37 +540,22 @@ struct msg_output { /* payload: text */
     bool last;
 };
 
+/* What a link is for, or what its end has chosen. Both ends have the same release, so no bit says
+ * which messages an end knows. base/versions.h has one more. */
 enum feature {
-    FEATURE_TIMES = 1,
-    FEATURE_BRINGS = 2,
-    FEATURE_READY = 4,
-    FEATURE_WARM = 8,
-    FEATURE_SILENCE = 16,
-    FEATURE_VALUES = 32,
-    FEATURE_PROGRESS = 64,
     FEATURE_RDMA = 128,
-    FEATURE_NOTICES = 256,
     /* Of a coordinator: it takes such links. Of others: this link carries only the heartbeats of a
      * process that has joined over another (ps/pulse.h). */
     FEATURE_PULSE = 512,
-    /* Of a coordinator: it signs requests. Of others: the first message is MSG_RENEW. */
-    FEATURE_ACCESS = 65536,
-    /* Of a coordinator: it signs keys of nodes. Of others: this link only asks for that. */
-    FEATURE_NODE_KEY = 1048576,
-    FEATURE_RELAY = 2097152,    /* of a server: it takes links with FEATURE_MAIL */
+    FEATURE_ACCESS = 65536,     /* the first message is MSG_RENEW */
+    FEATURE_NODE_KEY = 1048576, /* this link only asks for the certificate of a node's key */
     FEATURE_MAIL = 4194304,     /* this link carries only MSG_MAIL */
-    FEATURE_BULK = 536870912,   /* each link sets it by itself (net/frame.h) */
-    FEATURE_PRINTED = 8388608,  /* of a coordinator and an agent: MSG_PRINTED */
-    FEATURE_UTF8_NAMES = 16384, /* of a coordinator: values need no ASCII names */
-    FEATURE_EARLY_SUMS = 268435456,
-    FEATURE_SEALS = 2048, /* of a coordinator: it takes a MSG_PROGRESS that names only a seal */
-    FEATURE_MIRROR = 1024
 };
 /* Of a coordinator and an agent: these bits of crypt_key_id(). 0: it does not encrypt. */
 #define FEATURE_KEY_BITS 0xffffffff00000000ULL
 struct msg_hello {
     uint16_t version_min, version_max;
-    uint64_t features; /* bits of enum feature that this end understands */
+    uint64_t features; /* bits of enum feature */
     struct process_id who;
     char job[40], build[48];
 };

@@ -229,7 +229,7 @@ bool node_key_is_ready(const struct node_key *k); /* processes may start */
 void node_key_outdate(struct node_key *k);        /* not ready until the next answer */
 /* The last failure was one of this node's disk. */
 bool node_key_cannot_store(const struct node_key *k);
-/* For node_key_load. "": the folder's key serves, as with a coordinator of an earlier release. */
+/* For node_key_load. "": the folder's key serves. */
 const char *node_key_place(const struct node_key *k);
 int node_key_load(const char *place, const char *run_dir, const char *site, enum role role,
                   struct identity **out, struct err *err);

@@ -19,7 +19,7 @@ struct node_key {
     char place[SOCKET_DIR_BYTES + 100];
     struct identity *folder; /* while `link` lives */
     struct link *link;
-    bool ready, answered, unsupported, cannot_store;
+    bool ready, answered, cannot_store;
     uint64_t opened_ms, retry_ms;
     int64_t answered_s, again_s;
     struct err why;
@@ -74,7 +74,7 @@ void node_key_outdate(struct node_key *k)
 
 const char *node_key_place(const struct node_key *k)
 {
-    return k && !k->unsupported ? k->place : "";
+    return k ? k->place : "";
 }
 
 int node_key_load(const char *place, const char *run_dir, const char *site, enum role role,
@@ -92,8 +92,6 @@ static void on_opened(void *arg, struct link *link, const struct msg_hello *peer
     k->opened_ms = loop_now_ms(k->is.loop);
     if (peer->who.role != ROLE_COORDINATOR)
         err_set(&k->why, ERR_TEMPORARY, "another process answers at the coordinator's address");
-    else if (!(peer->features & FEATURE_NODE_KEY))
-        k->ready = k->answered = k->unsupported = true;
     else if (identity_request(k->place, &request, &k->why) == 0 &&
              link_send(link, MSG_RENEW, 0, &(struct msg_renew){0},
                        &(struct bytes){request.text, request.size}, 1, &k->why) == 0)
@@ -124,7 +122,6 @@ static void on_message(void *arg, struct link *link, enum msg_type type, void *m
         return;
     } else if (install(k, (struct bytes){payload, size}, &k->why) == 0) {
         k->ready = k->answered = true;
-        k->unsupported = false;
         k->answered_s = time(NULL);
         k->again_s = MAX(((const struct msg_renewed *)msg)->again_ms / 1000, 1U);
     }
@@ -157,7 +154,7 @@ bool node_key_is_due(struct node_key *k)
         err_set(&k->why, ERR_TEMPORARY, "the coordinator sends no certificate for this node");
         link_close(k->link);
     }
-    if (k->link || now_ms < k->retry_ms || (k->ready && k->unsupported))
+    if (k->link || now_ms < k->retry_ms)
         return false;
     snprintf(path, sizeof path, "%s" IDENTITY_OWN_KEY, k->place);
     return !k->ready || llabs(time(NULL) - k->answered_s) >= k->again_s || access(path, F_OK) < 0;

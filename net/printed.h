@@ -1,5 +1,5 @@
-/* MSG_PRINTED: the agent of a joined site sends what its ranks print, beside the protocol. Only
- * between ends that both have FEATURE_PRINTED. Other folders include net/msg.h. */
+/* MSG_PRINTED: the agent of a joined site sends what its ranks print, beside the protocol. Other
+ * folders include net/msg.h. */
 #ifndef VIADUCT_NET_PRINTED_H
 #define VIADUCT_NET_PRINTED_H
 

@@ -496,7 +496,6 @@ static int set_up(struct ps *p, uint8_t site_index, struct err *err)
     loop_use_rdma(p->loop, p->site, p->run.path, &p->log);
     p->hello =
         hello_from((struct process_id){ROLE_PS, site_index, p->slot, p->instance}, p->run.job);
-    p->hello.features = FEATURE_WARM | FEATURE_RELAY | FEATURE_EARLY_SUMS;
     TRY(relay_links_open(p->loop, &p->log, p->hello.who, &p->relay, err));
     TRY(node_key_load(launch_variables_read().node_key, p->run.path, p->site, ROLE_PS, &p->identity,
                       err));

@@ -10,7 +10,6 @@
 
 #include "base/base.h"
 #include "base/cadence.h"
-#include "base/versions.h"
 #include "base/patience.h"
 #include "launch/launch.h"
 #include "ps/ps.h"
@@ -24,7 +23,7 @@ struct ps_member {
     struct ps_member_config config;
     struct link *link;
     bool joined, ended;
-    uint64_t features; /* of the coordinator that is linked */
+    bool has_ever_joined, wants_pulse; /* the latter by the last coordinator's HELLO */
     uint64_t link_lost_ms, agent_lost_ms;
     char lost_why[400]; /* the last attempt's */
     const char *agent_socket;
@@ -57,10 +56,10 @@ static void start_pulse(struct ps_member *m)
 {
     const struct ps_member_config *c = &m->config;
     struct err err = ERR_INIT;
-    bool taken = m->features & FEATURE_PULSE;
-    if (taken && !m->pulse && pulse_open(c->run, c->identity, c->hello, &m->pulse, &err) < 0)
+    if (m->wants_pulse && !m->pulse &&
+        pulse_open(c->run, c->identity, c->hello, &m->pulse, &err) < 0)
         log_warn(c->log, "long work may be taken for a death: %s", err.text);
-    pulse_want(m->pulse, taken);
+    pulse_want(m->pulse, m->wants_pulse);
 }
 
 static void on_opened(void *arg, struct link *link, const struct msg_hello *peer)
@@ -89,9 +88,9 @@ static void on_opened(void *arg, struct link *link, const struct msg_hello *peer
         link_close(link);
         return;
     }
-    m->joined = true;
+    m->joined = m->has_ever_joined = true;
     ps_member_beat_often(m); /* this coordinator may have another deadline */
-    m->features = peer->features;
+    m->wants_pulse = peer->features & FEATURE_PULSE;
     m->link_lost_ms = 0;
     start_pulse(m);
     m->config.linked(m->config.arg);
@@ -187,7 +186,7 @@ static uint64_t limit_ms(const struct ps_member *m)
     if (!m->agent_socket || !patience_outlasts_pauses())
         return patience_at_least_ms(COORDINATOR_LOST_MS);
     /* Once it has joined, its agent decides. */
-    return m->features ? UINT64_MAX : PATIENCE_RETURN_MS;
+    return m->has_ever_joined ? UINT64_MAX : PATIENCE_RETURN_MS;
 }
 
 static void on_retry(void *arg)
@@ -241,11 +240,11 @@ void ps_member_beat_often(struct ps_member *m)
 
 void ps_member_works(struct ps_member *m)
 {
-    if (m->pulse && m->features & FEATURE_PULSE) {
+    if (m->pulse && m->wants_pulse) {
         pulse_works(m->pulse);
         return;
     }
-    /* a coordinator of an earlier release */
+    /* the run saves connections, or the thread could not start */
     uint64_t now = loop_now_ms(m->config.loop);
     if (now - m->beat_ms < HEARTBEAT_MS)
         return;
@@ -289,34 +288,10 @@ void ps_member_silence(struct ps_member *m, struct process_id to, const struct l
     free(tell);
 }
 
-uint64_t ps_member_features(const struct ps_member *m)
-{
-    return m->features;
-}
-
-/* A coordinator before 0.5.0 would show these signals of an unchanged program to the user. */
-static bool is_newer_signal(const struct msg_notice *n)
-{
-    return strcmp(n->kind, "program/nan") == 0 || strcmp(n->kind, "program/uncopied") == 0 ||
-           strcmp(n->kind, VERSION_BATCH) == 0 || strcmp(n->kind, VERSION_STEPPED) == 0;
-}
-
 void ps_member_send(struct ps_member *m, enum msg_type type, uint32_t view, const void *msg,
                     const struct bytes *payload, unsigned pieces)
 {
     struct err err = ERR_INIT;
-    bool silence = type == MSG_SILENT || type == MSG_STUCK;
-    const struct msg_progress *progress = type == MSG_PROGRESS ? msg : NULL;
-    bool is_seal = progress && progress->saved && !progress->lanes;
-    if ((type == MSG_TIMES && !(m->features & FEATURE_TIMES)) ||
-        (type == MSG_VALUES && !(m->features & FEATURE_VALUES)) ||
-        (type == MSG_PROGRESS && !(m->features & FEATURE_PROGRESS)) ||
-        (is_seal && !(m->features & FEATURE_SEALS)) ||
-        (type == MSG_NOTICE && !(m->features & FEATURE_NOTICES)) ||
-        (type == MSG_NOTICE && !(m->features & FEATURE_PRINTED) && is_newer_signal(msg)) ||
-        (type == MSG_READY && !(m->features & FEATURE_READY)) ||
-        (silence && !(m->features & FEATURE_SILENCE)))
-        return;
     if (m->joined && link_send(m->link, type, view, msg, payload, pieces, &err) < 0)
         log_warn(m->config.log, "coordinator: %s", err.text);
 }

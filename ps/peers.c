@@ -320,11 +320,6 @@ size_t ps_peers_queued(const struct ps_peers *p, uint8_t slot)
     return slot < SLOTS_LIMIT && p->peer[slot].open ? link_under_way(p->peer[slot].link) : 0;
 }
 
-uint64_t ps_peers_features(const struct ps_peers *p, uint8_t slot)
-{
-    return ps_peers_linked(p, slot) ? link_peer(p->peer[slot].link)->features : 0;
-}
-
 bool ps_peers_full(const struct ps_peers *p, uint8_t slot)
 {
     return ps_peers_linked(p, slot) && link_queued(p->peer[slot].link) >= FULL_BYTES;
@@ -362,7 +357,7 @@ bool ps_peers_warmed(struct ps_peers *p, uint8_t slot, size_t bytes)
         return false;
     struct peer *q = &p->peer[slot];
     struct msg_warm m = {.back = (uint32_t)bytes};
-    if (!q->away || q->theirs || bytes == 0 || !(link_peer(q->link)->features & FEATURE_WARM))
+    if (!q->away || q->theirs || bytes == 0)
         return true;
     if (q->warm_bytes == 0 && ps_peers_send(p, slot, MSG_WARM, 0, &m, NULL, 0))
         q->warm_bytes = bytes;

@@ -139,7 +139,6 @@ void ps_member_close(struct ps_member *m);
 /* Dropped while there is no link: the protocol sends everything again. */
 void ps_member_send(struct ps_member *m, enum msg_type type, uint32_t view, const void *msg,
                     const struct bytes *payload, unsigned pieces);
-uint64_t ps_member_features(const struct ps_member *m); /* of the coordinator; 0: none yet */
 /* While the loop is busy, a thread of its own sends the heartbeats (pulse.h). This tells it that a
  * piece of work is done, which may then go on for any time. Cheap: for every block. */
 void ps_member_works(struct ps_member *m);
@@ -185,7 +184,6 @@ void ps_peers_closed(struct ps_peers *p, const struct link *link);
 /* For routes_to_site; "": the slot is down, or cannot be dialled from here. */
 const char *ps_peers_address(const struct ps_peers *p, uint8_t slot);
 bool ps_peers_linked(const struct ps_peers *p, uint8_t slot);
-uint64_t ps_peers_features(const struct ps_peers *p, uint8_t slot); /* of its HELLO */
 /* bytes, over the present link */
 uint64_t ps_peers_received(const struct ps_peers *p, uint8_t slot);
 size_t ps_peers_queued(const struct ps_peers *p, uint8_t slot); /* bytes on their way to it */

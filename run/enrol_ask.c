@@ -94,17 +94,11 @@ static int unpack(struct joining *j, struct bytes image)
 static void on_opened(void *arg, struct link *link, const struct msg_hello *peer)
 {
     struct joining *j = arg;
+    (void)peer;
     j->opened = true;
     /* The run may have started after the direct ways had their turn. The agent tries them again. */
     if (j->proxy_failed && j->route >= routes_count(j->address))
         j->route = 0;
-    if (!(peer->features & FEATURE_ACCESS)) {
-        err_set(
-            &j->err, ERR_DENIED,
-            "the coordinator is of an earlier release; install the same version on all machines");
-        link_close(link);
-        return;
-    }
     joining_hold_sigterm(j, SIG_BLOCK);
     if (!j->token.reusable)
         timer_start(j->loop, ANSWER_MS, 0, on_late, j);

@@ -42,20 +42,16 @@ static void hold_then_return(void *arg, struct link *link, enum msg_type type, v
     }
 }
 
-static bool server_hears_of_bulk, dialer_hears_of_bulk;
-
 static void adopt(void *arg, struct link *link, const struct msg_hello *peer)
 {
     static const struct link_ops ops = {on_opened, hold_then_return, on_closed};
     server_opened(arg, link, peer);
     link->ops = ops;
-    link->peer.features &= server_hears_of_bulk ? FEATURE_BULK : 0;
 }
 
 static void send_all(void *arg, struct link *link, const struct msg_hello *peer)
 {
     on_opened(arg, link, peer);
-    link->peer.features &= dialer_hears_of_bulk ? FEATURE_BULK : 0;
     for (unsigned i = 0; i < COUNT; i++)
         send_numbered(arg, link, i);
 }
@@ -78,19 +74,8 @@ static unsigned there_and_back(struct bench *b, bool tls)
 
 static void held_payloads_stay_as_they_came(void **state)
 {
-    server_hears_of_bulk = dialer_hears_of_bulk = true;
     assert_int_equal(there_and_back(*state, false), COUNT);
     assert_int_equal(there_and_back(*state, true), COUNT);
-}
-
-static void an_earlier_release_gets_checksums_and_must_send_them(void **state)
-{
-    struct bench *b = *state;
-    server_hears_of_bulk = dialer_hears_of_bulk = false;
-    assert_int_equal(there_and_back(b, false), COUNT);
-    server_hears_of_bulk = true;
-    assert_in_range(there_and_back(b, false), 1, COUNT - 1);
-    assert_non_null(strstr(b->dialer.why.text, "checksum of a message"));
 }
 
 #define T(f) cmocka_unit_test_setup_teardown(f, set_up, tear_down)
@@ -99,7 +84,6 @@ int main(void)
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(a_spare_serves_again_until_nobody_needs_it),
         T(held_payloads_stay_as_they_came),
-        T(an_earlier_release_gets_checksums_and_must_send_them),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -127,7 +127,7 @@ static void held_payloads_outlive_the_link_and_later_ones_take_the_socket(void *
     }
 }
 
-static void an_earlier_release_and_tls_get_all_bytes_over_the_socket(void **state)
+static void one_unwilling_end_and_tls_get_all_bytes_over_the_socket(void **state)
 {
     assert_int_equal(converse(*state, false, (struct talk){.dialer_uses = true}), 0);
     assert_int_equal(converse(*state, false, (struct talk){.server_uses = true}), 0);
@@ -286,7 +286,7 @@ int main(void)
     const struct CMUnitTest tests[] = {
         T(cells_serve_again_and_again),
         T(held_payloads_outlive_the_link_and_later_ones_take_the_socket),
-        T(an_earlier_release_and_tls_get_all_bytes_over_the_socket),
+        T(one_unwilling_end_and_tls_get_all_bytes_over_the_socket),
         T(a_refused_file_leaves_the_socket),
         cmocka_unit_test(a_refused_descriptor_leaves_the_bytes),
         T(a_payload_outside_the_cells_ends_the_link),

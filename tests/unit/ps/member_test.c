@@ -15,7 +15,6 @@ struct room {
     unsigned beats, asked;
     unsigned early; /* beats before the first regular one */
     bool worked;
-    unsigned seals, contributions; /* reports that reached the coordinator */
 };
 
 static void fill_join(void *arg, struct msg_join *join, struct bytes *payload)
@@ -75,9 +74,8 @@ static void on_limit(void *arg)
     loop_stop(((struct room *)arg)->loop);
 }
 
-/* Lets a member join a coordinator with these features, until the loop is stopped. */
-static void meet(struct room *r, uint64_t features, void (*on_linked)(void *arg),
-                 const struct link_ops *ops)
+/* Lets a member join a coordinator that takes no pulse, until the loop is stopped. */
+static void meet(struct room *r)
 {
     struct err e = ERR_INIT;
     struct identity *identity;
@@ -96,9 +94,8 @@ static void meet(struct room *r, uint64_t features, void (*on_linked)(void *arg)
     r->hello = hello_from((struct process_id){.role = ROLE_PS, .instance = 1}, "job");
     r->coordinator = r->hello;
     r->coordinator.who = (struct process_id){.role = ROLE_COORDINATOR};
-    r->coordinator.features |= features;
-    assert_ok(
-        net_listen(r->loop, "tls:127.0.0.1:0", identity, &r->coordinator, ops, r, &listener, &e));
+    assert_ok(net_listen(r->loop, "tls:127.0.0.1:0", identity, &r->coordinator, &guest_ops, r,
+                         &listener, &e));
     snprintf(address, sizeof address, "%s\n", listener_address(listener));
     snprintf(path, sizeof path, "%s/state/coordinator.addr", r->run.path);
     assert_ok(fs_publish_file(&fs_real, path, address, strlen(address), &e));
@@ -111,7 +108,7 @@ static void meet(struct room *r, uint64_t features, void (*on_linked)(void *arg)
                                  .hello = &r->hello,
                                  .log = &r->log,
                                  .fill_join = fill_join,
-                                 .linked = on_linked,
+                                 .linked = linked,
                                  .message = message,
                                  .heartbeat = heartbeat,
                                  .over = over,
@@ -133,52 +130,15 @@ static void long_work_is_no_silence(void **state)
 {
     struct room *r = calloc(1, sizeof *r);
     (void)state;
-    meet(r, 0, linked, &guest_ops);
+    meet(r);
     /* the others went out of the middle of the work */
     assert_true(r->beats >= 3 && r->asked < r->beats);
     assert_true(r->early >= 1);
     free(r);
 }
 
-static void report_progress(void *arg)
-{
-    struct room *r = arg;
-    ps_member_send(r->member, MSG_PROGRESS, 0, &(struct msg_progress){.saved = 7}, NULL, 0);
-    ps_member_send(r->member, MSG_PROGRESS, 0, &(struct msg_progress){.version = 1}, NULL, 0);
-}
-static void count_progress(void *arg, struct link *link, enum msg_type type, void *m,
-                           const uint8_t *payload, size_t size)
-{
-    struct room *r = arg;
-    (void)link, (void)payload, (void)size;
-    if (type != MSG_PROGRESS)
-        return;
-    if (((struct msg_progress *)m)->saved) {
-        r->seals++;
-    } else {
-        r->contributions++;
-        loop_stop(r->loop);
-    }
-}
-
-/* An earlier coordinator would take the report of a seal for a contribution. */
-static void only_a_coordinator_that_knows_seals_hears_of_them(void **state)
-{
-    const struct link_ops ops = {guest_opened, count_progress, guest_closed};
-    (void)state;
-    for (unsigned knows = 0; knows < 2; knows++) {
-        struct room *r = calloc(1, sizeof *r);
-        meet(r, FEATURE_PROGRESS | (knows ? FEATURE_SEALS : 0), report_progress, &ops);
-        assert_int_equal(r->seals, knows);
-        assert_int_equal(r->contributions, 1);
-        free(r);
-    }
-}
-
 int main(void)
 {
-    const struct CMUnitTest tests[] = {
-        cmocka_unit_test(long_work_is_no_silence),
-        cmocka_unit_test(only_a_coordinator_that_knows_seals_hears_of_them)};
+    const struct CMUnitTest tests[] = {cmocka_unit_test(long_work_is_no_silence)};
     return cmocka_run_group_tests_name("member", tests, NULL, NULL);
 }

@@ -155,8 +155,8 @@ static void a_link_is_warmed_both_ways(void **state)
 {
     struct room *r = *state;
     const size_t bytes = 3 * WARM_PIECE_BYTES / 2;
-    r->answer.features = FEATURE_WARM;
     answers(r, r->theirs);
+    assert_false(ps_peers_warmed(r->peers, 0, bytes));
     assert_false(ps_peers_warmed(r->peers, 1, bytes));
     assert_false(ps_peers_warmed(r->peers, 1, bytes));
     struct timer *limit = timer_start(r->loop, LIMIT_MS, 0, on_limit, r);
@@ -168,24 +168,12 @@ static void a_link_is_warmed_both_ways(void **state)
     assert_int_equal(r->asked, 2);
 }
 
-static void a_process_that_does_not_warm_counts_at_once(void **state)
-{
-    struct room *r = *state;
-    assert_false(r->peers && ps_peers_warmed(r->peers, 1, 100));
-    answers(r, r->theirs);
-    assert_false(ps_peers_warmed(r->peers, 0, 100));
-    assert_true(ps_peers_warmed(r->peers, 1, 100));
-    assert_int_equal(r->went + r->asked, 0);
-}
-
 int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test_setup_teardown(the_slots_site_is_let_in, set_up, tear_down),
         cmocka_unit_test_setup_teardown(a_certificate_of_another_site_is_not, set_up, tear_down),
         cmocka_unit_test_setup_teardown(a_link_is_warmed_both_ways, set_up, tear_down),
-        cmocka_unit_test_setup_teardown(a_process_that_does_not_warm_counts_at_once, set_up,
-                                        tear_down),
     };
     return cmocka_run_group_tests_name("peers", tests, NULL, NULL);
 }
