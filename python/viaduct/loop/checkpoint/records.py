@@ -51,7 +51,6 @@ class _MeetOptions(TypedDict, total=False):
     inherits: list[int]     # after a takeover: the range of generations whose steps must stay
     admits: list[str]       # in a replay: the sites of this meeting
     drained: bool           # from a hub's run, and has kept no state since
-    retells: bool           # it knows that exchange, unlike a site of an earlier release
     fetch: Ask
     hashes: Mapping[str, str]       # of what it has got by following; it asks for the rest
     points: list[int]       # with those: the steps of the rollback points in its base

@@ -43,7 +43,6 @@ class Outcome(NamedTuple):
     tables: Mapping[str, Any] = {}
     bases: Mapping[str, int] | None = None      # of sites that have followed; None: none trained
     donors: roster.Donors = {}      # of sites that go on from another's state
-    retells: bool = False       # all sites know the exchange RETELL
 
 
 def _fields(result: Sum) -> dict[str, MeetFields]:
@@ -242,8 +241,7 @@ class StateSync:
                        {site: result.notes[site].fields.get("table", {})
                         for site in sorted(notes, key=lambda site: not notes[site]["running"])},
                        {site: note["base"] for site, note in notes.items() if "base" in note}
-                       if any(note["running"] for note in notes.values()) else None, donors,
-                       all("retells" in note for note in notes.values()))
+                       if any(note["running"] for note in notes.values()) else None, donors)
 
     def _donors(self, label: Label | None) -> list[str]:
         """Of a state that this site holds. A label of an earlier release names no site."""
@@ -266,7 +264,7 @@ class StateSync:
             "holds": [restart_policy.offer(label, key not in self._foreign)
                       for key, label in self._held().items()],
             "after": self._manager.after, "damaged": self._damaged[:1], "ready": self._ready,
-            "back": back, "spec": self._settings.shared(), "retells": True}
+            "back": back, "spec": self._settings.shared()}
         if admits := self._admits(running):
             fields["admits"] = admits
         if self._manager.was_drained:
@@ -429,9 +427,8 @@ class StateSync:
         equal = {key for key, _ in self._own_hashes().items() & asked["hashes"].items()}
         with contextlib.closing(self._manager.open(label)) as seal:
             file = seal.files[0]
-            # A site of an earlier release tells no points, and knows no stand-ins.
             found = stand_ins.find(file, self._site, parameters, self._points, asked["points"],
-                                   equal=equal) if "points" in asked else stand_ins.StandIns({}, {})
+                                   equal=equal)
             data, refusal = entry.rest_of(file, self._site, equal, found)
         return {"site": asking[0], "label": label, "refusal": refusal}, data
 

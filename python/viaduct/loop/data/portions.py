@@ -61,10 +61,8 @@ class FirstStep(NamedTuple):
 
 def told(notes: Notes, known: Portions) -> tuple[Portions, bool]:
     """What the newest step has shown, and whether that includes the counts. If not, they stay."""
-    said = {(site_of(name), *note.get("portion", (0, 0))) for name, note in notes.items()}
-    found = {str(site): [int(batch), int(count)] for site, batch, count in said}
-    if not all(batch for batch, _ in found.values()):       # a site of an earlier release
-        return {}, False
+    said = {(site_of(name), note["portion"][0], note["portion"][1]) for name, note in notes.items()}
+    found = {site: [batch, count] for site, batch, count in said}
     counted = len(found) == len(said) and all(count for _, count in found.values())
     if not counted:
         found = {site: [batch, known.get(site, [0, 1])[1]] for site, (batch, _) in found.items()}

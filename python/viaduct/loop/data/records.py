@@ -20,7 +20,7 @@ class ShardReport(TypedDict):
 PassNote = TypedDict("PassNote", {
     "pass": int, "mark": object, "size": Optional[int], "order": object, "probe": Any,
     "over": bool, "batches": list[int], "units": list[int],
-    "cut": list[list[int]]})        # of Deal.own_cut; earlier releases tell none
+    "cut": list[list[int]]})        # of Deal.own_cut
 LoaderNote = TypedDict("LoaderNote", {
     "setup": list[object],
     # of map-style data and whole streams

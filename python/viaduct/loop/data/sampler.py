@@ -416,7 +416,7 @@ class Dealer:
         if common and all(cuts == common and not since for cuts, _, since in units):
             # A resume made that cut while each site took the others' batches for its own size.
             told = {column: count for entry in entries.values()
-                    for column, count in entry.get("cut", ())}
+                    for column, count in entry["cut"]}
             deal.cuts[-1] = [told.get(*each) for each in enumerate(deal.cuts[-1])]
         deal.cut_units([since + last * (cuts > common) for cuts, last, since in units],
                        list(entries), self._batch)

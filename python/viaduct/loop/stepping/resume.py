@@ -139,7 +139,7 @@ class Resume(Start):
         come with their own step, and the next round may name a later one."""
         if self._outcome.bases is not None:     # Sealing.meet() has told them
             self._snapshots.drop_sealed_losses()
-        elif self._outcome.retells and not rehearsal_orders().get("between_lines"):
+        elif self._members and not rehearsal_orders().get("between_lines"):
             self._comm.retell(is_own)
 
     def _tell_changes(self, of_data: list[str], is_checkpoint: bool) -> None:

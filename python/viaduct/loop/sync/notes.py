@@ -29,7 +29,7 @@ class ReaderFields(TypedDict, total=False):
     fault: tuple[str, bool] | None      # of a round: what health.py found; it needs a rollback
     round: Sequence[Any]    # at the end of one: a Report of health_policy.py
     grown: str              # the site's weights have exploded, unless the script meant that
-    votes: Sequence[Any]    # in a comparison: a Witness of drift.py. Earlier releases tell none
+    votes: Sequence[Any]    # in a comparison: a Witness of drift.py
     settings: Sequence[Any] | None      # in a comparison: those of the site's optimizers
     seed: int               # in the first comparison: of PyTorch's default generator
     plain: bool             # of a round: the weights move by the mean change alone
@@ -73,7 +73,7 @@ class Note(NamedTuple):
 
 
 def samples_of(readers: Iterable[ReaderFields]) -> int:
-    """Those that their notes add to the run's count. The last note of an earlier release: none."""
+    """Those that their notes add to the run's count."""
     return sum(each.get("taken", 0) + each.get("carried", 0) for each in readers)
 
 

@@ -320,7 +320,7 @@ class Weights:
                                               for site, each in told.items()}, step)):
             self._tell("rates_differ", text)
         # At the start and the end, the script's first rank alone may have loaded weights.
-        if names and step and not last and all("votes" in each for each in result.readers.values()):
+        if names and step and not last:
             sources, is_fault = self._vote(result, digests, step)
         for source, some in sources.items():
             if some:

@@ -40,9 +40,7 @@ class Note(NamedTuple):
     copy: int = 0           # when DONE: the step of the last copy
     before: Past = Past()   # stays as it is during a start
     now: Past = Past()
-    # That of Site, in a run that saves connections. Earlier releases then refuse the note, as they
-    # must: their ranks would choose other servers, and wait for ever.
-    lines: int | None = None
+    lines: int | None = None    # that of Site, in a run that saves connections
 
 
 Notes = Mapping[int, Note]  # by the site's index in the spec
@@ -55,7 +53,7 @@ class Start(NamedTuple):
 
 
 def encode(note: Note) -> bytes:
-    return json.dumps(note[:-1] if note.lines is None else note).encode().ljust(NOTE_BYTES)
+    return json.dumps(note).encode().ljust(NOTE_BYTES)
 
 
 def _counts(values: object, length: int) -> list[int]:
@@ -73,9 +71,10 @@ def past_of(values: object) -> Past:
 def decode(data: bytes) -> Note:
     """Raises ValueError."""
     values = json.loads(data[:NOTE_BYTES])
-    if not isinstance(values, list):
-        raise ValueError("a site's note is no list")
-    lines = _counts([values.pop()], 1)[0] if len(values) == len(Note._fields) else None
+    if not isinstance(values, list) or len(values) != len(Note._fields):
+        raise ValueError("a site's note is no list of its fields")
+    if (lines := values.pop()) is not None:
+        _counts([lines], 1)
     launch, nonce, ranks, nodes, stage, copy = _counts(values[:-2], 6)
     if not 0 < nodes <= ranks <= RANKS_MAX or stage > DONE:
         raise ValueError("a site's note is out of range")

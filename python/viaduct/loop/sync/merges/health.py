@@ -74,7 +74,7 @@ def exploded_sites(merge: Result, overrules: bool, roster: Roster) -> list[str]:
     grown = [site for site, each in told.items() if "grown" in each]
     if dropped and len(dropped) + len(grown) == len(told):
         return grown        # the run diverges
-    if overrules and all("round" in each for each in told.values()):    # no earlier release
+    if overrules:
         found = outliers({site: Report(*each["round"]) for site, each in told.items()
                           if site not in dropped}, grown)
     return [site for site in grown if site in found or roster.recorded(VOID, site, step - 1, step)]

@@ -153,10 +153,6 @@ class Starter:
 
     def _agree_on_rules(self, told: list[Any]) -> None:
         """Takes the rules of a permanent site, because a joined site keeps its first spec."""
-        sites = self._sites
-        if old := [name for name, each in zip(sites.names, told) if len(each) < 4]:
-            raise ViaductError(f"site {old[0]} has an earlier release of Viaduct. Install the same "
-                               "release at all sites, and resume")
         names.use(agreed := rules.decode(min(told, key=lambda each: bool(each[2]))[3]))
         for key, patterns in ("local", agreed.local), ("logs", agreed.logs):
             if agreed.resumed and rules.any_matches(agreed.resumed, patterns):
