@@ -1,5 +1,5 @@
 /* Options and overrides that a command takes, but that do nothing beside its other arguments. They
- * get a warning, because released command lines must keep working. */
+ * get a warning and no error, because the command still does its work. */
 #include <stdio.h>
 #include <string.h>
 

@@ -1,4 +1,4 @@
-/* Warnings: valid keys that have no effect in this run, or a bad one. Released specs must load.
+/* Warnings: valid keys that have no effect in this run, or a bad one. Such a spec still trains.
  * A resolved spec has all defaults, so only another value counts as a wish. */
 #include <stdlib.h>
 #include <string.h>

@@ -35,7 +35,7 @@ def test_the_steps_between_two_seals(costs, steps, if_held):
             for is_held in (False, True)] == [steps, if_held]
 
 
-def test_all_follow_the_slowest_seal_the_smallest_journal_and_an_earlier_release():
+def test_all_follow_the_slowest_seal_the_smallest_journal_and_a_rank_without_a_wish():
     assert pace_policy.interval([[3, 500], [20, 500]]) == 20
     assert pace_policy.interval([[3, 7], [20, 500]]) == 7
     assert pace_policy.interval([None, [20, 500]]) == 1

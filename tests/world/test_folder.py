@@ -632,7 +632,7 @@ def test_a_copy_can_be_unpacked_but_not_merged(make, monkeypatch):
     advice = harness.viaduct("ckpt", "show", run.copy(2).folder).stdout.split("files: viaduct ")[1]
     assert harness.viaduct(*advice.split()[:3], run.folder / "advised").returncode == 0
     assert files_in(run.folder / "advised") == files
-    # Release 0.4.0 has advised this command.
+    # A resume that is undone advises this command.
     command = [sys.executable, "-m", "viaduct.world.folder", run.copy(2).folder,
                run.folder / "unpacked"]
     ends = [subprocess.run(command, cwd=harness.ROOT / "python", capture_output=True, text=True,

@@ -71,7 +71,7 @@ class Settings(NamedTuple):
     @property
     def overrules(self) -> bool:
         """Whether finite weights can be a fault. A write through `.data` looks the same, and
-        released specs may rely on one."""
+        a correct script may make one."""
         return self.rolls_back or bool(self.quorum)
 
     def awaited_source(self, sites: Collection[str]) -> str:

@@ -41,6 +41,6 @@ def wish(costs: Costs, is_held: bool = False) -> Wish:
 
 
 def interval(wishes: Sequence[Sequence[int] | None]) -> int:
-    """All wait for the slowest seal. None: that rank seals in each step, as earlier releases do."""
+    """All wait for the slowest seal. None: a rank on CPUs that has not yet heard of a GPU."""
     told = [each or Wish(1, 1) for each in wishes]
     return min(max(wanted for wanted, _ in told), min(most for _, most in told))

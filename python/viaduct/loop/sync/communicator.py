@@ -115,7 +115,7 @@ class Communicator:
         self._make_way: Callable[[str], None] | None = None
         self._balance = Balance(settings, loaders, notices)
         self._was_cut = False       # by a resume, since the last commit
-        self._all_tell_portions = True      # one of an earlier release weighs each loss with 1
+        self._all_tell_portions = True      # a loader of data.sources tells none
         self._told_portions: portions.Portions = {}     # a first step may have been short
         self._untold: set[str] = set()      # sites with merged steps whose losses no seal had
         self._unrestored: tuple[int, list[str]] = 0, []
