@@ -74,10 +74,17 @@ static bool is_reserved(const struct key *k)
     return k->later && strcmp(k->later, "*") == 0;
 }
 
+/* An optional key with one value offers no choice. Specs and stored runs may still have it. */
+static bool has_one_value(const struct key *k)
+{
+    return k->type == KEY_ENUM && k->fallback && !k->file_at &&
+           strcmp(k->choices, k->fallback) == 0;
+}
+
 bool job_key(unsigned index, struct job_key *out)
 {
     const struct key *k = keys;
-    while (k->path && (is_reserved(k) || index--))
+    while (k->path && (is_reserved(k) || has_one_value(k) || index--))
         k++;
     if (!k->path)
         return false;

@@ -4,11 +4,9 @@ name: fashion-mnist
 model: {family: cnn, classes: 10, input: [1, 28, 28], channels: [24, 48], hidden: 128, norm: batch}
 data:
   train:
-    format: idx
     images: /usr/share/datasets/fashion-mnist/train-images-idx3-ubyte.gz
     labels: /usr/share/datasets/fashion-mnist/train-labels-idx1-ubyte.gz
   eval:
-    format: idx
     images: /usr/share/datasets/fashion-mnist/t10k-images-idx3-ubyte.gz
     labels: /usr/share/datasets/fashion-mnist/t10k-labels-idx1-ubyte.gz
 train:
@@ -16,8 +14,6 @@ train:
   batch: 256
   lanes: 8
   optimizer: {name: adamw, lr: 0.01, weight_decay: 0.01, schedule: cosine, final: 0.01, warmup: 117, clip: 0}
-  loss: cross_entropy
-  precision: fp32
   seed: 1
   deterministic: true
 coordinator: {listen: 127.0.0.1:0}
@@ -26,7 +22,6 @@ sites:
   - {name: cloud, via: local, ranks: 2, threads: 1, ps_shards: 1}
 parallel: auto
 sync:
-  inside: allreduce
   between: {mode: sync, codec: none}
 checkpoint: {every: 200 steps, keep: 3, replicas: 2, ram_every: 1}
 export:

@@ -62,6 +62,17 @@ def test_no_reserved_value_is_offered(words: str) -> None:
     assert text and not re.search(r"\b(resnet|jpeg|bce|etcd|ssp|model\.file)\b", text)
 
 
+def test_a_key_with_one_value_is_accepted_but_not_shown() -> None:
+    fixed = {"data.train.format": "idx", "data.eval.format": "idx", "data.augment": "none",
+             "train.loss": "cross_entropy", "train.precision": "fp32", "coordinator.log": "sqlite",
+             "sync.inside": "allreduce"}
+    shown = said("schema", "--markdown")
+    assert "| `viaduct` |" in shown and not [key for key in fixed if f"| `{key}` |" in shown]
+    result = harness.viaduct("validate", harness.ROOT / "jobs/examples/fashion-mnist.yaml",
+                             *(f"{key}={value}" for key, value in fixed.items()))
+    assert result.returncode == 0, result.stderr
+
+
 def test_a_default_that_depends_on_the_mode_says_so() -> None:
     rows = dict(re.findall(r"^\| `(\S+)` .*; (default .*) \|$", said("schema", "--markdown"), re.M))
     assert rows["checkpoint.every"] == "default 1000 steps in the other cases"
