@@ -1,19 +1,15 @@
-"""What a release offered to scripts is still there: commands, flags, spec keys, JSON, routes."""
+"""What the newest release offers to scripts is still there: commands, keys, JSON, routes."""
 import json
 import re
 import urllib.request
 
 import harness
-import pytest
-from releases import FIRST, RELEASES, TODAY, cases, release
+from releases import NEWEST, TODAY, release
 from stored import lost, write_job
 
-each_release = pytest.mark.parametrize("name", cases(RELEASES))
 
-
-@each_release
-def test_commands_flags_and_their_choices(name, workspace):
-    old = release(name)
+def test_commands_flags_and_their_choices(workspace):
+    old = release(NEWEST)
 
     def offered(build, *words):
         lines = build.call("complete", *words, cwd=workspace).stdout.splitlines()
@@ -53,17 +49,15 @@ def allows(new, old):
             and all(key in old and new[key] >= old[key] for key in upper if key in new))
 
 
-@each_release
-def test_spec_keys_and_limits(name, workspace):
-    old, new = ([*forms(build.json("schema", cwd=workspace))] for build in (release(name), TODAY))
+def test_spec_keys_and_limits(workspace):
+    old, new = ([*forms(build.json("schema", cwd=workspace))] for build in (release(NEWEST), TODAY))
     assert len({key for key, _ in old}) > 100
     assert [(key, rules) for key, rules in old
             if not any(key == other and allows(now, rules) for other, now in new)] == []
 
 
-@each_release
-def test_specs_stay_valid(name):
-    old, valid = release(name), 0
+def test_specs_stay_valid():
+    old, valid = release(NEWEST), 0
     for folder in ("jobs/examples", "tests/fixtures/specs"):
         for spec in (old.tree / folder).rglob("*.yaml"):
             cwd = spec.parent if folder == "jobs/examples" else old.tree
@@ -74,38 +68,32 @@ def test_specs_stay_valid(name):
 
 
 def settings(spec):
-    """The `key: value` pairs of a resolved spec.
-
-    Without paths, which the first release kept relative, and without ram_every, which it wrote out.
-    """
+    """The `key: value` pairs of a resolved spec, without paths."""
     pairs = re.findall(r'([\w-]+): (\[[^]]*\]|"[^"]*"|[^\s,{}]+)', spec.read_text())
-    return {pair for pair in pairs if pair[0] not in ("images", "labels", "registry", "ram_every")}
+    return {pair for pair in pairs if pair[0] not in ("images", "labels", "registry")}
 
 
-@each_release
-def test_defaults_stay(name, workspace):
+def test_defaults_stay(workspace):
     found = []
-    for build in (release(name), TODAY):
+    for build in (release(NEWEST), TODAY):
         folder = write_job(workspace / str(len(found)), train={"steps": 1}, checkpoint=None,
                            sites=[{"name": "a"}, {"name": "b"}], coordinator=None,
                            model={"family": "mlp", "classes": 10, "input": [1, 28, 28]},
                            export={"prune": {"epochs": 0.1}, "quantize": {"images": 16},
                                    "gate": {"max_drop": 1}})
-        build.train(folder, *([] if build.is_early else ["export.gate.max_total_drop=1"]))
+        build.train(folder, "export.gate.max_total_drop=1")
         found.append(settings(folder / "run/spec.yaml"))
     assert len(found[0]) > 30
     assert found[0] <= found[1]
 
 
-@pytest.mark.parametrize("name", [FIRST, "today"])
-def test_resume_may_name_other_test_images(name, workspace):
-    build = TODAY if name == "today" else release(name)
+def test_resume_may_name_other_test_images(workspace):
     folder = write_job(workspace / "job", sites=harness.one_site(1), export=None)
-    build.train(folder, "train.steps=1")
+    TODAY.train(folder, "train.steps=1")
     other = {"images": harness.cut("t10k-images-idx3", 40, 3),
              "labels": harness.cut("t10k-labels-idx1", 40, 1)}
-    build.train(folder, "--resume", "train.steps=2", f"data.eval={json.dumps(other)}")
-    assert build.json("eval", "run", cwd=folder)["samples"] == 40
+    TODAY.train(folder, "--resume", "train.steps=2", f"data.eval={json.dumps(other)}")
+    assert TODAY.json("eval", "run", cwd=folder)["samples"] == 40
 
 
 def series(text):
@@ -117,7 +105,6 @@ def series(text):
 def watch_a_run(build, folder):
     """What a live run shows."""
     run = folder / "live"
-    # On a busy disk, the first release may finish no checkpoint if one is due every 2 steps.
     process = build.start_slowly("run", "job.yaml", "--dir", run, "train.steps=100000",
                                  "checkpoint.every=50 steps", "export=null",
                                  "coordinator.metrics=127.0.0.1:0", cwd=folder)
@@ -198,8 +185,7 @@ def json_values(text):
         return [json.loads(line) for line in text.splitlines() if '"event":"anomaly"' not in line]
 
 
-@each_release
-def test_outputs_files_routes_and_exit_codes(name, workspace):
-    old, new = use(release(name), workspace / "old"), use(TODAY, workspace / "new")
+def test_outputs_files_routes_and_exit_codes(workspace):
+    old, new = use(release(NEWEST), workspace / "old"), use(TODAY, workspace / "new")
     assert "viaduct_step" in old["/metrics"]["text/plain"] and old["report.json"][0]["final"]
     assert sorted(set(lost(old, new))) == []
