@@ -16,7 +16,7 @@
 #include "base/console.h"
 #include "base/fsprobe.h"
 #include "base/output.h"
-#include "base/security/secrets.h"
+#include "base/security/mask.h"
 #include "cli/cli.h"
 #include "cli/json_fields.h"
 #include "cli/logs_who.h"
@@ -38,13 +38,19 @@ struct printed {
     bool traceback;
 };
 
+/* One line. Its texts belong to its source. */
+struct entry {
+    const char *time, *level, *who, *message; /* time is NULL: there is none */
+    json_t *parsed;                           /* NULL: a script has printed the line */
+};
+
 struct source {
     char name[256];
     FILE *file;
-    char *line; /* the next one, when `entry` is set */
+    off_t offset; /* in the file; ftell() would ask the kernel for each line */
+    char *line;   /* that of `entry` */
     size_t room;
-    json_t *entry;
-    const char *time;        /* of entry */
+    struct entry entry;      /* the next one */
     struct printed *printed; /* NULL: lines of JSON */
 };
 
@@ -54,8 +60,9 @@ struct reading {
     unsigned count, room, level; /* level: most that is shown, by index */
     const char *who;
     bool json, follow, colour;
-    struct secrets masks; /* the agent may not have masked the newest lines yet */
-    bool over;            /* nobody writes any more */
+    struct secrets masks;      /* the agent may not have masked the newest lines yet */
+    struct patterns *patterns; /* of those */
+    bool over;                 /* nobody writes any more */
     struct logs_found found;
     unsigned long long unreadable;
     const char *login; /* its folder, if the run is on another machine */
@@ -95,20 +102,34 @@ static bool was_restricted(const struct reading *r, const char *service)
     return access(path, F_OK) == 0;
 }
 
-static bool is_shown(struct reading *r, const json_t *e)
+static bool is_shown(struct reading *r, const struct entry *e)
 {
-    if (r->who && !logs_is_of(text_at(e, "service.name"), r->who))
+    if (r->who && !logs_is_of(e->who, r->who))
         return false;
     r->found.has_lines = true;
-    int level = level_index(text_at(e, "log.level"));
+    if (level_index(e->level) > (int)r->level)
+        return false;
     const struct job_spec *spec = &r->job.spec;
     for (unsigned i = 0; i < spec->site_count; i++)
-        if (logs_is_of(text_at(e, "service.name"), spec->sites[i].name) &&
+        if (logs_is_of(e->who, spec->sites[i].name) &&
             job_site_has_restricted(spec, spec->sites[i].name))
             return false;
-    if (spec->site_count && was_restricted(r, text_at(e, "service.name")))
-        return false;
-    return level < 0 || level <= (int)r->level;
+    return !spec->site_count || !was_restricted(r, e->who);
+}
+
+static struct entry parsed_entry(json_t *parsed)
+{
+    return (struct entry){.time = text_at(parsed, "@timestamp"),
+                          .level = text_at(parsed, "log.level"),
+                          .who = text_at(parsed, "service.name"),
+                          .message = text_at(parsed, "message"),
+                          .parsed = parsed};
+}
+
+static void forget(struct entry *e)
+{
+    json_decref(e->parsed);
+    *e = (struct entry){};
 }
 
 /* ---- what scripts print ---- */
@@ -125,7 +146,8 @@ static const char *last_state(char *line)
 static bool is_error(struct printed *p, const char *line)
 {
     int prefix = 0; /* PyTorch puts "[rank3]: " before each of these lines */
-    sscanf(line, "[rank%*[0-9]]:%n", &prefix);
+    if (*line == '[')
+        sscanf(line, "[rank%*[0-9]]:%n", &prefix);
     line += prefix + (prefix && line[prefix] == ' ');
     bool frame = *line == ' ' || !*line;
     if (strncmp(line, "Traceback (most recent", 22) == 0)
@@ -153,15 +175,16 @@ static bool find_time(struct printed *p, uint64_t end)
     return true;
 }
 
-/* NULL: a line of our library, which stands in the log of that rank, too. */
-static json_t *printed_entry(struct source *s, char *line)
+/* None for a line of our library, which stands in the log of that rank, too. */
+static struct entry printed_entry(struct source *s, char *line)
 {
-    char ours[140];
+    char ours[140] = "viaduct: ";
     const char *text = last_state(line);
-    snprintf(ours, sizeof ours, "viaduct: %s: ", s->printed->who);
+    if (strncmp(text, ours, strlen(ours)) == 0)
+        snprintf(ours, sizeof ours, "viaduct: %s: ", s->printed->who);
     const bool is_ours = strncmp(text, ours, strlen(ours)) == 0;
     if (is_ours && s->printed->times)
-        return NULL;
+        return (struct entry){};
     text += is_ours ? strlen(ours) : 0;
     const char *level = !is_ours ? (is_error(s->printed, text) ? "error" : "info")
                         : strncmp(text, "error: ", 7) == 0 ? "error"
@@ -169,24 +192,24 @@ static json_t *printed_entry(struct source *s, char *line)
     if (is_ours && strncmp(text, level, strlen(level)) == 0 &&
         strncmp(text + strlen(level), ": ", 2) == 0)
         text += strlen(level) + 2;
-    return json_pack("{s:s, s:s, s:s, s:s}", "@timestamp", s->printed->time, "log.level", level,
-                     "service.name", s->printed->who, "message",
-                     text_plain((char *)(uintptr_t)text));
+    return (struct entry){
+        .time = s->printed->time, .level = level, .who = s->printed->who, .message = text};
 }
 
 /* A line that is still being written is left for the next look. */
 static void next_line(struct reading *r, struct source *s)
 {
-    while (!s->entry) {
-        long at = ftell(s->file);
+    while (!s->entry.time) {
         ssize_t n = getline(&s->line, &s->room, s->file);
         bool whole = n > 0 && (s->line[n - 1] == '\n' || !r->follow || r->over);
-        if (!whole || (s->printed && s->printed->times &&
-                       !find_time(s->printed, (uint64_t)ftell(s->file)) && r->follow && !r->over)) {
+        if (!whole ||
+            (s->printed && s->printed->times && !find_time(s->printed, (uint64_t)(s->offset + n)) &&
+             r->follow && !r->over)) {
             clearerr(s->file);
-            fseek(s->file, at, SEEK_SET);
+            fseeko(s->file, s->offset, SEEK_SET);
             return;
         }
+        s->offset += n;
         s->line[n - (s->line[n - 1] == '\n')] = '\0';
         const bool is_sent = s->printed && !s->printed->times;
         char *text = is_sent ? output_stored_text(s->line) : s->line;
@@ -198,18 +221,12 @@ static void next_line(struct reading *r, struct source *s)
             snprintf(s->printed->time, sizeof s->printed->time, "%.*s", (int)(text - s->line - 1),
                      s->line);
         if (s->printed)
-            secrets_mask_text(&r->masks, text);
-        json_t *e = s->printed ? printed_entry(s, text) : json_loads(s->line, 0, NULL);
-        if (!e && s->printed)
-            continue;
-        if (!json_is_object(e))
-            r->unreadable++;
-        if (json_is_object(e) && is_shown(r, e)) {
-            s->entry = e;
-            s->time = text_at(e, "@timestamp");
-        } else {
-            json_decref(e);
-        }
+            secrets_mask_with(&r->masks, r->patterns, text);
+        s->entry = s->printed ? printed_entry(s, text) : parsed_entry(json_loads(text, 0, NULL));
+        const bool is_damaged = !s->printed && !json_is_object(s->entry.parsed);
+        r->unreadable += is_damaged;
+        if (is_damaged || (s->entry.time && !is_shown(r, &s->entry)))
+            forget(&s->entry);
     }
 }
 
@@ -233,7 +250,7 @@ static void close_source(struct source *s)
     fclose(s->file);
     close_printed(s->printed);
     free(s->line);
-    json_decref(s->entry);
+    forget(&s->entry);
 }
 
 /* The coordinator removes old segments, whose room on the disk an open file would keep. */
@@ -242,9 +259,8 @@ static void close_removed(struct reading *r)
     struct stat st;
     unsigned kept = 0;
     for (struct source *s = r->source; s < r->source + r->count; s++)
-        if (s->printed && !s->printed->times && !s->entry &&
-            (fstat(fileno(s->file), &st) < 0 ||
-             (st.st_nlink == 0 && ftello(s->file) >= st.st_size)))
+        if (s->printed && !s->printed->times && !s->entry.time &&
+            (fstat(fileno(s->file), &st) < 0 || (st.st_nlink == 0 && s->offset >= st.st_size)))
             close_source(s);
         else
             r->source[kept++] = *s;
@@ -358,29 +374,42 @@ static int open_new(struct reading *r, struct err *err)
 }
 
 /* ---- showing ---- */
-static void show(const struct reading *r, struct source *s)
+static void show_text(const struct reading *r, const struct entry *e)
 {
     static const char *const colours[LEVELS] = {"\033[31m", "\033[33m", "", "\033[2m", "\033[2m"};
-    int level = level_index(text_at(s->entry, "log.level"));
-    const char *on = r->colour && level >= 0 ? colours[level] : "", *off = *on ? "\033[0m" : "";
+    const int level = level_index(e->level);
+    const char *name = level < 0 ? "?" : level_names[level];
+    const char *clock = strlen(e->time) > 11 ? e->time + 11 : "";
+    if (r->colour && level >= 0 && *colours[level]) { /* this call writes each line at once */
+        console_command(stdout, "%.10s %.12s  %s%-5s\033[0m  %-20.99s  %s%s\033[0m\n", e->time,
+                        clock, colours[level], name, e->who, colours[level], e->message);
+        return;
+    }
+    char head[140]; /* printf checks each of its strings, so it gets only two */
+    snprintf(head, sizeof head, "%.10s %.12s  %-5s  %-20.99s", e->time, clock, name, e->who);
+    printf("%s  %s\n", head, e->message);
+}
+
+static void show(const struct reading *r, struct source *s)
+{
+    struct entry *e = &s->entry;
     if (r->json && s->printed) {
-        json_dumpf(s->entry, stdout, JSON_COMPACT);
+        e->parsed = json_pack("{s:s, s:s, s:s, s:s}", "@timestamp", text_plain(s->printed->time),
+                              "log.level", e->level, "service.name", text_plain(s->printed->who),
+                              "message", text_plain((char *)(uintptr_t)e->message));
+        json_dumpf(e->parsed, stdout, JSON_COMPACT);
         putchar('\n');
     } else if (r->json) {
         puts(s->line);
     } else {
-        console_command(stdout, "%.10s %.12s  %s%-5s%s  %-20.99s  %s%s%s\n", s->time,
-                        strlen(s->time) > 11 ? s->time + 11 : "", on,
-                        level < 0 ? "?" : level_names[level], off,
-                        text_at(s->entry, "service.name"), on, text_at(s->entry, "message"), off);
+        show_text(r, e);
     }
-    json_decref(s->entry);
-    s->entry = NULL;
+    forget(e);
 }
 
 static bool is_before(const struct source *a, const struct source *b)
 {
-    const int order = strcmp(a->time, b->time);
+    const int order = strcmp(a->entry.time, b->entry.time);
     return order < 0 || (order == 0 && a->printed && b->printed &&
                          a->printed->segment.number < b->printed->segment.number);
 }
@@ -389,7 +418,7 @@ static struct source *oldest(struct reading *r)
 {
     struct source *first = NULL;
     for (unsigned i = 0; i < r->count; i++)
-        if (r->source[i].entry && (!first || is_before(&r->source[i], first)))
+        if (r->source[i].entry.time && (!first || is_before(&r->source[i], first)))
             first = &r->source[i];
     return first;
 }
@@ -446,9 +475,8 @@ static bool show_received(void *arg, const char *text, size_t size, bool last)
     char *line = r->received, *end = line + r->received_size + size;
     for (char *stop; (stop = memchr(line, '\n', (size_t)(end - line))); line = stop + 1) {
         *stop = '\0';
-        struct source s = {.line = line, .entry = json_loads(line, 0, NULL)};
-        s.time = text_at(s.entry, "@timestamp");
-        if (s.entry)
+        struct source s = {.line = line, .entry = parsed_entry(json_loads(line, 0, NULL))};
+        if (s.entry.parsed)
             show(r, &s);
         else
             fprintf(stderr, "%s\n", line);
@@ -529,6 +557,7 @@ static int parse(struct reading *r, const struct args *a, struct rundir *run, ch
         TRY(withhold_restricted(r, run, err));
     }
     (void)secrets_read(&r->masks, run->path, NULL);
+    r->patterns = patterns_open(&r->masks);
     snprintf(r->dir, sizeof r->dir, "%s/log", run->path);
     return 0;
 }
@@ -549,6 +578,7 @@ int verb_logs(int argc, char **argv)
     if (rc == 0 && r->unreadable)
         fprintf(stderr, "viaduct logs: skipped %llu truncated or damaged lines\n", r->unreadable);
     close_all(r);
+    patterns_close(r->patterns);
     secrets_free(&r->masks);
     free(r);
     return rc < 0 ? err_print("logs", &err) : 0;

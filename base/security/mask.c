@@ -87,14 +87,20 @@ char *secrets_mask_values(const struct secrets *s, char *text)
     return text;
 }
 
+char *secrets_mask_with(const struct secrets *s, const struct patterns *compiled, char *text)
+{
+    char *raw = compiled ? strdup(text) : NULL;
+    secrets_mask_values(s, text);
+    patterns_mask(compiled, raw ? raw : text, text, strlen(text));
+    free(raw);
+    return text;
+}
+
 char *secrets_mask_text(const struct secrets *s, char *text)
 {
     struct patterns *p = patterns_open(s);
-    char *raw = p ? strdup(text) : NULL;
-    secrets_mask_values(s, text);
-    patterns_mask(p, raw ? raw : text, text, strlen(text));
+    secrets_mask_with(s, p, text);
     patterns_close(p);
-    free(raw);
     return text;
 }
 
