@@ -43,6 +43,15 @@ def test_each_tensor_has_its_own_scales_and_keeps_infinities(name, levels, bits,
                                    atol=0.51 * largest / levels)
 
 
+@pytest.mark.parametrize("name", ["int8", "int4", "bf16"])
+@pytest.mark.parametrize("odd", [1.0, math.inf])
+def test_a_code_is_the_codes_of_its_tensors(name, odd):
+    parts = [torch.randn(size) for size in (1, 7, 129, 64, 3)]
+    parts[2][5] = odd
+    code = Rounding(name, map(len, parts)).encode(torch.cat(parts), 0)
+    assert torch.equal(code, torch.cat([Rounding(name).encode(each, 0) for each in parts]))
+
+
 def test_a_damaged_code_is_refused_or_has_the_right_length():
     codec, piece = Rounding("int4", [3, 2, 70]), torch.tensor([math.inf, *range(74)])
     code, chance, refused = codec.encode(piece, 0), random.Random(0), 0

@@ -21,7 +21,7 @@ from ... import library
 from .device_codec import Spans
 
 ENCODINGS = {"int8": 1, "int4": 2, "bf16": 4}      # enum encoding
-COUNT_BYTES = 4
+COUNT_BYTES, _Count = 4, c.c_int32.__ctype_le__
 MESSAGE_SPANS_MAX = 1 << 14     # their counts and scales fit into a message, beside a piece as fp32
 
 
@@ -34,6 +34,11 @@ def _load() -> Any:
         function.restype = None
         function.argtypes = [c.c_uint32, c.c_void_p, c.c_uint64, c.c_void_p]
     return loaded
+
+
+@functools.lru_cache(MESSAGE_SPANS_MAX)
+def _encoded_bytes(encoding: int, elements: int) -> int:
+    return int(_load().viaduct_link_encoding_bytes(encoding, elements))
 
 
 def widened(dtype: torch.dtype) -> torch.dtype:
@@ -80,37 +85,43 @@ class Rounding:
         return values.to(row.device, widened(row.dtype))
 
     def encode(self, piece: torch.Tensor, first: int) -> torch.Tensor:
-        parts = [piece.new_empty(0, dtype=torch.uint8)]
-        for span in piece.contiguous().split(self._counts(first, first + piece.numel())):
-            count, values = span.numel(), span.float()
-            if math.isfinite(values.sum()):
-                code = piece.new_empty(self._bytes(count), dtype=torch.uint8)
-                _load().viaduct_link_encoding_write(self._encoding, values.data_ptr(), count,
-                                                    code.data_ptr())
+        """A model may have thousands of small tensors, so a finite span costs no call of torch."""
+        counts, values = self._counts(first, first + piece.numel()), piece.contiguous().float()
+        wide = piece.contiguous() if piece.element_size() > 4 else values
+        if not math.isfinite(values.sum()):
+            counts = [len(span) if math.isfinite(span.sum()) else -len(span)
+                      for span in values.split(counts)]
+        sizes = [self._bytes(count, wide.dtype) for count in counts]
+        code = piece.new_empty(sum(sizes) + COUNT_BYTES * len(sizes), dtype=torch.uint8)
+        write, address, done = _load().viaduct_link_encoding_write, code.data_ptr(), 0
+        for count, size_bytes in zip(counts, sizes):
+            _Count.from_address(address).value = count
+            address += COUNT_BYTES
+            if count > 0:
+                write(self._encoding, values.data_ptr() + 4 * done, count, address)
             else:
-                count, code = -count, span.to(widened(span.dtype)).view(torch.uint8)
-            parts += [piece.new_tensor([count], dtype=torch.int32).view(torch.uint8), code]
-        return torch.cat(parts)
+                c.memmove(address, wide.data_ptr() + wide.element_size() * done, size_bytes)
+            address, done = address + size_bytes, done + abs(count)
+        return code
 
     def decode(self, code: torch.Tensor, like: torch.Tensor) -> torch.Tensor:
         """Raises ValueError for a code that does not fit `like`."""
         code, wide = code.contiguous(), widened(like.dtype)
         values = code.new_zeros(like.numel(), dtype=torch.float32)
+        read, source = _load().viaduct_link_encoding_read, code.data_ptr()
+        target, code_bytes, elements = values.data_ptr(), code.numel(), like.numel()
         plain, at, done = [], 0, 0
-        while at + COUNT_BYTES <= code.numel():
-            count = int.from_bytes(c.string_at(code.data_ptr() + at, COUNT_BYTES), "little",
-                                   signed=True)
-            begin = at + COUNT_BYTES
-            end = begin + (self._bytes(count) if count > 0 else -count * wide.itemsize)
-            if not 0 < abs(count) <= like.numel() - done or end > code.numel():
+        while (begin := at + COUNT_BYTES) <= code_bytes:
+            count = _Count.from_address(source + at).value
+            end = begin + self._bytes(count, wide)
+            if not 0 < abs(count) <= elements - done or end > code_bytes:
                 break
             if count > 0:
-                _load().viaduct_link_encoding_read(self._encoding, code.data_ptr() + begin, count,
-                                                   values[done:].data_ptr())
+                read(self._encoding, source + begin, count, target + 4 * done)
             else:
                 plain.append((done, code[begin:end].clone().view(wide)))
             at, done = end, done + abs(count)
-        if (at, done) != (code.numel(), like.numel()):
+        if (at, done) != (code_bytes, elements):
             raise ValueError(f"viaduct: a site has sent no {self.name} code of {like.numel()} "
                              "elements. Use one version of Viaduct at all sites.")
         values = values.to(wide)
@@ -118,8 +129,9 @@ class Rounding:
             values[first:first + span.numel()] = span
         return values
 
-    def _bytes(self, elements: int) -> int:
-        return int(_load().viaduct_link_encoding_bytes(self._encoding, elements))
+    def _bytes(self, count: int, wide: torch.dtype) -> int:
+        """Of the span with that count."""
+        return _encoded_bytes(self._encoding, count) if count > 0 else -count * wide.itemsize
 
 
 def rounding(name: str, sizes: Iterable[int] = ()) -> Rounding | None:
