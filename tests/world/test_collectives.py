@@ -368,6 +368,34 @@ def test_a_recv_of_another_size_raises_and_leaves_its_tensor(sent):
     assert in_group(World(1, 1), rank) == [True, True]
 
 
+@pytest.mark.parametrize("in_place", [False, True])
+def test_large_parts_arrive_in_their_output_unless_it_is_the_input(in_place, monkeypatch):
+    copied, write = [], collectives.write
+    monkeypatch.setattr(collectives, "write", lambda views, data, sender: (
+        copied.append(data.data_ptr() != views[0].data_ptr()), write(views, data, sender)))
+
+    def rank(group):
+        given = [torch.full((LARGE + 3,), 10.0 * group.rank() + to) for to in range(2)]
+        got = given[::-1] if in_place else [torch.zeros(LARGE + 3) for _ in given]
+        group.alltoall(got, given).wait()
+        return [each.unique().tolist() for each in got]
+    assert in_group(World(1, 1), rank) == [[[0], [10]], [[1], [11]]]
+    assert copied.count(False) == (0 if in_place else 2)
+
+
+@pytest.mark.parametrize("sent", [LARGE, 3 * LARGE])
+def test_a_large_part_of_another_size_raises_only_at_its_receiver(sent):
+    def rank(group):
+        given = [torch.ones(sent if (group.rank(), to) == (2, 0) else 2 * LARGE) for to in range(3)]
+        got = torch.zeros(3, 3 * LARGE)
+        with (pytest.raises(RuntimeError, match=f"sent {4 * sent} bytes for a tensor of")
+              if group.rank() == 0 else nullcontext()):
+            group.alltoall(list(got[:, :2 * LARGE]), given).wait()
+        return bool(got[:, :2 * LARGE].all()), bool(got[:, 2 * LARGE:].any())
+    (_, has_overrun), *others = in_group(World(2, 1), rank)
+    assert not has_overrun and others == [(True, False)] * 2
+
+
 def test_a_row_does_not_arrive_in_memory_that_its_tensor_has_left():
     def rank(place, mail):
         into = torch.zeros(4)

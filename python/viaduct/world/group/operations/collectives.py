@@ -13,13 +13,14 @@ import torch.distributed as dist
 
 from ..observers import OBSERVERS, Codec, Route, Treatment, Vote
 from ..running.calls import Call, Calls, Turn
-from ..running.tensors import host_like, plain, read, refuse_capture, write
+from ..running.tensors import host_like, is_flat, overlap, plain, read, refuse_capture, spans, write
 from ..running.work import Work
 from ..sums import device_sum, sections, sliced, slices
 from ..sums.reductions import Reduction
 from ..sums.sections import Section
 from ..sums.site_sums import SiteSums, Summed
 from ..transport import all_reduce
+from ..transport.between import PACKED_BYTES_MAX
 from ..transport.inside import Inside
 from ..transport.members import Members
 from ..transport.parcels import EVERYONE, Parcels, as_bytes, as_type, joined, pack, unpack
@@ -236,11 +237,18 @@ class Collectives:
         return self.move(name, *ends, [tensor], limit_s, tensor.nbytes, route.vote)
 
     def _carry(self, turn: Turn, given: Mapping[int, torch.Tensor],
-               expected_bytes: int = 0) -> dict[int, torch.Tensor]:
-        """Sends the bytes given for each receiver, and returns those that arrive, by sender."""
-        site = turn.inside.collect({(self._members.own, to): data for to, data in given.items()})
+               expected_bytes: int = 0, targets: Mapping[int, torch.Tensor] | None = None
+               ) -> dict[int, torch.Tensor]:
+        """Sends the bytes given for each receiver, and returns those that arrive, by sender.
+
+        targets: flat tensors on the host, by sender, into which those bytes may arrive.
+        """
+        own = self._members.own
+        site = turn.inside.collect({(own, to): data for to, data in given.items()})
+        places = {(sender, to): read([target]) for sender, target in (targets or {}).items()
+                  for to in (own, EVERYONE)}
         return turn.inside.hand_out(
-            turn.at_first(lambda: turn.between.move(site, expected_bytes), {}))
+            turn.at_first(lambda: turn.between.move(site, expected_bytes, places), {}))
 
     def move(self, name: str, inputs: Mapping[int, torch.Tensor],
              outputs: Mapping[int, torch.Tensor], result: Tensors, limit_s: float,
@@ -257,12 +265,18 @@ class Collectives:
                                    if members.site_of.get(member) != members.site)
                                for each in (gives, takes))
         self._report(name, max(out_bytes, in_bytes))
+        # An output that is also an input must stay until this site's members have their parts.
+        direct = {sender: each for sender, each in takes.items()
+                  if each.nbytes > PACKED_BYTES_MAX and each.is_cpu and is_flat([each])}
+        if direct and overlap(spans(direct.values()), spans(gives.values())):
+            direct = {}
 
         def job(turn: Turn) -> None:
             for part in sections.divide(total_bytes):
                 turn.between.enter_section(part.number)
                 arrived = self._carry(
-                    turn, {to: read(part.of([each])) for to, each in gives.items()}, in_bytes)
+                    turn, {to: read(part.of([each])) for to, each in gives.items()}, in_bytes,
+                    {sender: part.of([each])[0] for sender, each in direct.items()})
                 # The own part is still in the input, which the others may overwrite.
                 for sender in sorted(takes, key=lambda sender: sender != members.own):
                     write(part.of([takes[sender]]), arrived[sender], members.describe(sender))

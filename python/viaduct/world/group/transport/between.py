@@ -209,16 +209,29 @@ class Between:
         for number, data in enumerate(large.values()):
             self.send(sites, f"m{number}", data)
 
-    def _receive_parcels(self, site: int) -> Parcels:
+    def _receive_apart(self, site: int, part: str, place: torch.Tensor | None) -> torch.Tensor:
+        if place is None:
+            self.expect(PACKED_BYTES_MAX)
+            return self.receive(site, part)
+        self.expect(max(place.nbytes, PACKED_BYTES_MAX))
+        with link_clock.waiting():
+            size_bytes = self._line.take(self._peers[site], self._subject + part, self._limit_s,
+                                         place)
+        # Only the receiver is to raise for a wrong size, so the parcel keeps that size.
+        return place if size_bytes == place.nbytes else new_bytes(size_bytes)
+
+    def _receive_parcels(self, site: int, places: Parcels) -> Parcels:
         parcels = unpack(self.receive(site, "m"))
         flags = to_bytes(parcels.pop(APART)) if APART in parcels else b""
         for number, ends in enumerate(itertools.compress(list(parcels), flags)):
-            self.expect(PACKED_BYTES_MAX)
-            parcels[ends] = self.receive(site, f"m{number}")
+            parcels[ends] = self._receive_apart(site, f"m{number}", places.get(ends))
         return parcels
 
-    def move(self, parcels: Parcels, expected_bytes: int) -> Parcels:
-        """Returns all parcels for this site. Either all are for EVERYONE, or none is."""
+    def move(self, parcels: Parcels, expected_bytes: int, places: Parcels) -> Parcels:
+        """Returns all parcels for this site. Either all are for EVERYONE, or none is.
+
+        places: the memory into which some large parcels may arrive, which saves a copy.
+        """
         self.expect(expected_bytes)
         if all(to == EVERYONE for _, to in parcels):
             self._send_parcels(self.others, parcels)
@@ -231,7 +244,7 @@ class Between:
                 self._send_parcels([site], sorted_out[site])
             arrived = sorted_out[self.own]
         for site in self.others:
-            arrived.update(self._receive_parcels(site))
+            arrived.update(self._receive_parcels(site, places))
         return arrived
 
     def reduce_scatter(self, by_site: Sequence[torch.Tensor], combine: Combine) -> torch.Tensor:
