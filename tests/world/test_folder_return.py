@@ -1,4 +1,5 @@
 """A site that returns with an empty disk starts with the newest save, and gets the others later."""
+import hashlib
 import json
 import os
 import random
@@ -16,6 +17,7 @@ from world.folder_sites import files_in
 from viaduct.errors import ViaductError
 from viaduct.world.entry import loading, preload
 from viaduct.world.folder.contents.catalog import Catalog
+from viaduct.world.folder.contents.pool import Pool
 from viaduct.world.folder.copies import Copies
 from viaduct.world.folder.copying import later, shelf
 from viaduct.world.folder.files import stored
@@ -488,3 +490,17 @@ def test_a_site_that_enters_late_sends_no_leftover_log(make, late):
     run.start()
     assert run.files() == {"train.log": b"run\n", "last.pt": b"saved"}
     assert run.aside(late) == leftovers
+
+
+@pytest.mark.parametrize("awaited", [None, "by its hash", "as a piece of a file"])
+def test_a_small_content_wakes_the_threads_only_if_one_may_await_it(tmp_path, monkeypatch, awaited):
+    catalog, wakes = Catalog(Pool(tmp_path)), []
+    piece = stored.Piece(hashlib.sha256(b"small").hexdigest(), 5)
+    if awaited == "by its hash":
+        catalog.item(piece.sha256)
+    elif awaited:
+        catalog.learn(7, [piece], 1)
+    monkeypatch.setattr(catalog.changed, "notify_all", lambda: wakes.append(1))
+    assert catalog.add([b"small"], 5) == piece and bool(wakes) == bool(awaited)
+    assert list(catalog.read(piece.sha256)) == [b"small"]
+    assert catalog.pool.hold_count(piece.sha256) == 1 + (awaited == "as a piece of a file")

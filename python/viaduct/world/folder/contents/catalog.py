@@ -159,6 +159,10 @@ class Catalog:
         """Takes a content of one piece. Its hash is its key."""
         piece = self.pool.add(chunks, size_bytes)
         with self.changed:
+            # Waking all threads would cost more than the rest of a small file's way.
+            if piece.sha256 not in self._items and self.pool.hold_count(piece.sha256) == 1:
+                self.item(piece.sha256).pieces = [piece]    # nobody awaits it; it keeps this hold
+                return piece
             if piece.sha256 in self._expiries_s:
                 self._expiries_s[piece.sha256] = time.monotonic() + UNCLAIMED_S
             self.learn(piece.sha256, [piece])

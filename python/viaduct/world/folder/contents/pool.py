@@ -45,6 +45,9 @@ class Pool(stored.Blobs):
         with self._lock:
             self._holds.update(hashes)
 
+    def hold_count(self, sha256: str) -> int:
+        return self._holds[sha256]
+
     def release(self, hashes: Iterable[str]) -> None:
         for sha256 in hashes:
             with self._lock:

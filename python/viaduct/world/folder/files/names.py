@@ -38,7 +38,7 @@ def given() -> Rules:
 def use(agreed: Rules) -> None:
     """Sets the rules in a parent. A program gets them from its environment."""
     _given[0] = agreed
-    for cached in is_log, is_given_state:
+    for cached in is_log, is_given_state, holds_state, is_description, is_pulse:
         cached.cache_clear()
 
 
@@ -75,6 +75,7 @@ def is_given_state(path: str) -> bool:
     return is_marker(path) or rules.any_matches(path, given().state)
 
 
+@functools.lru_cache(maxsize=1 << 14)
 def holds_state(path: str) -> bool:
     """Such a file is no log, however it is written."""
     return is_given_state(path) or (bool(_TENSORS.search(path) or _STATE.search(path))
@@ -102,12 +103,14 @@ def is_rewritten(path: str) -> bool:
     return bool(_REWRITTEN.search(path))
 
 
+@functools.lru_cache(maxsize=1 << 14)
 def is_description(path: str) -> bool:
     """Settings, results and pictures: no program resumes from these alone."""
     return bool(_DESCRIPTION.search(path) or _REPORT.search(path)) and not (
         _STATE.search(path) or is_given_state(path))
 
 
+@functools.lru_cache(maxsize=1 << 14)
 def is_pulse(path: str) -> bool:
     """Programs rewrite such a file between their saves."""
     return bool(_PULSE.search(path)) and not holds_state(path)
