@@ -70,6 +70,9 @@ def test_masks_outlive_the_agent_and_reach_the_export(workspace, forked):
     assert "last words [email]" in (job.dir / "log/worker-home-0.out").read_text()
     assert "in pieces [email]" in (job.dir / "log/export-home-0.out").read_text()
     assert "in pieces [email]" in job.output.read_text()
+    with (job.dir / "log/worker-home-0.out").open("a") as printed:
+        printed.write("late: patient4@example.org\n" * 2)
+    assert call("logs", job.dir).stdout.count("late: [email]***") == 2
 
 
 def test_the_terminal_of_mpirun(workspace):
