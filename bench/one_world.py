@@ -34,7 +34,7 @@ Json = dict[str, Any]
 class Job(contextlib.ExitStack):
     """sites None: one site, in this network namespace."""
 
-    script, site_ranks = HERE / "one_world_script.py", 2
+    script, site_ranks, command = HERE / "one_world_script.py", 2, VIADUCT
 
     def __init__(self, sites: compare.FarSites | None) -> None:
         super().__init__()
@@ -96,11 +96,11 @@ class Job(contextlib.ExitStack):
         if codec:
             spec["sync"] = {"between": {"codec": codec}}
         (self.folder / "job.yaml").write_text(json.dumps(spec))
-        self._spawn(0, VIADUCT, "run", "job.yaml", "--dir", self.folder / "run")
+        self._spawn(0, self.command, "run", "job.yaml", "--dir", self.folder / "run")
         if self.sites:
             token = self.folder / "run/state/tokens/b.token"
             harness.wait_for(token.exists, PATIENCE_S, running=self.processes)
-            self._spawn(1, VIADUCT, "join", address, "--site", "b", "--token", token,
+            self._spawn(1, self.command, "join", address, "--site", "b", "--token", token,
                         "--dir", self.folder / "join")
 
     def _has_all_ranks(self) -> bool:
