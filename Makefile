@@ -265,9 +265,7 @@ walk-chat walk-images: walk-%:
 	@bash jobs/examples/walk.sh $*
 .PHONY: walk-chat walk-images
 
-#: bench          speed of training against PyTorch, of all-reduce against memory, of int8 files against ONNX Runtime's; interleaved in one run
-bench: viaduct $B/tests/oracle/int8_driver
-	@bash bench/train.sh 1
-	@bash bench/train.sh 2
-	@bash bench/allreduce.sh
-	@bash bench/int8.sh
+#: bench          times the features of an unchanged program, each beside a baseline
+bench: all
+	@bash tests/oracle/venv.sh export tools
+	@build/venv-oracle/bin/python bench/features.py

@@ -1,15 +1,11 @@
-"""Memory of a run with a large model, by process and moment; see memory.sh."""
-import json
-import os
-import signal
-import subprocess
+"""Memory of a run with a large model, by process and moment, for tests/e2e/large.py and own_memory.py."""
 import sys
 import threading
 import time
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests/e2e"))
-from harness import driver, environment, processes, report, run, spec, start, step_of, wait_for, workspace   # noqa: E402
+from harness import driver, processes, report, run, spec   # noqa: E402
 
 SIZES = {"small": (4, 256, 25000, 1024), "medium": (6, 384, 24000, 1024), "gpt2": (12, 768, 50257, 1024)}   # layers, width, vocabulary, context
 SITES = [{"name": "a", "via": "local", "ranks": 1, "ps_shards": 1}, {"name": "b", "via": "local", "ranks": 1, "ps_shards": 1}]
@@ -106,43 +102,3 @@ def measure(job, directory, size, overrides, timeout=1800):
     if r.returncode != 0:
         sys.exit(r.stderr[-2000:])
     return watch.most, time.time() - began, report(directory)["weights_sha256"]
-
-
-def disturbed(job, directory, size, overrides):
-    """The same run; a parameter server is killed after the first checkpoint, then the run is stopped and resumed. Its hash, and the largest value of all."""
-    watch = Watch(directory)
-    watch.start()
-    p = start(job, directory, "--worker", str(driver("large_trainer")), *overrides, **sizes_of(size))
-    wait_for(lambda: list(Path(directory, "ckpt").glob("*/*/manifest.json")), 1800, running=[p])
-    os.kill(processes(str(directory), "ps")[0][0], signal.SIGKILL)
-    before = step_of(directory)
-    wait_for(lambda: step_of(directory) > before + 1, 900, running=[p], story=directory)
-    p.send_signal(signal.SIGINT)
-    p.communicate(timeout=900)
-    r = run(job, directory, "--resume", "--worker", str(driver("large_trainer")), *overrides, timeout=1800, **sizes_of(size))
-    watch.over = True
-    watch.join()
-    if r.returncode != 0:
-        sys.exit(r.stderr[-2000:])
-    return report(directory)["weights_sha256"], watch.most
-
-
-def main(words):
-    overrides = [w for w in words if "=" in w]
-    names = [w for w in words if "=" not in w]
-    size = names[0] if names else "small"
-    with workspace() as w:
-        job, flat = job_in(w), 4 * parameters(*SIZES[size])
-        most, seconds, weights = measure(job, f"{w}/r", size, overrides)
-        line = {"bench": "memory", "parameters": flat // 4, "server": round(most["server"] / flat, 2), "server_at_checkpoint": round(most["server_checkpoint"] / flat, 2),
-                "agent": round(most["agent"] / flat, 2), "rank": round(most["rank"] / flat, 2), "shared_memory_of_a_site": round(most["shared"] / flat, 2),
-                "all_gib": round(most["all"] / 2**30, 2), "step_s": round(seconds / STEPS, 2)}
-        if "faults" in names:
-            subprocess.run(["rm", "-rf", f"{w}/r"], check=True)
-            again, most = disturbed(job, f"{w}/d", size, overrides)
-            line |= {"same_weights_after_faults": again == weights, "all_gib_with_faults": round(most["all"] / 2**30, 2)}
-        print(json.dumps(line))
-
-
-if __name__ == "__main__":
-    main(sys.argv[1:])

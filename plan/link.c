@@ -10,7 +10,7 @@
 #include "plan/plan_private.h"
 
 /* The goal is 5 %. Real exchanges take up to twice the predicted time, because TCP starts slowly
- * after a pause and repeats lost packets (bench/link.sh). */
+ * after a pause and repeats lost packets. */
 #define SHARE_MAX 0.025
 /* messages from site to site that a round waits for: contribute, replicate, acknowledge, and the
  * record to the replica */

@@ -10,7 +10,7 @@ enum { FEW_CHUNKS = 64, MANY_CHUNKS = 20000, CHUNK_ELEMS = 1 << 22, NOTE_ELEMS =
 #define LARGE_BOX_BYTES (64ULL << 20)
 /* Each rank has a table of all blocks, and of what each rank of its site holds of each tensor. */
 enum { BYTES_PER_BLOCK = 32, BYTES_PER_HOLDING = 500 };
-/* That a server decodes and adds, with each codec (bench/server_speed.py). */
+/* That a server decodes and adds, with each codec. */
 #define VALUES_PER_SECOND 1e9
 
 /* ---- the layout that such a model would declare ---- */

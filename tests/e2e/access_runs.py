@@ -1,4 +1,4 @@
-"""A slow run with two joined sites and people, for test_access.py and bench/revoke.py."""
+"""A slow run with two joined sites and people, for test_access.py."""
 import contextlib
 import functools
 import http.client
