@@ -156,15 +156,15 @@ static int open_spare(struct agent *a, struct err *err)
 {
     struct children *c = &a->children;
     struct rank_place first = {0};
-    if (!c->worker || !c->ranks || c->mpirun || a->external_gang ||
-        a->worker.argv[0] != a->script.program ||
-        (a->script.own_loop && !strchr(a->script.program, '/')))
-        return 0;
-    const char *wish = getenv("VIADUCT_SPARE");
+    const char *wish = getenv("VIADUCT_SPARE"); /* the parent of an unchanged program reads it too */
     if (wish && strcmp(wish, "off") == 0)
         return 0;
     if (wish && *wish && strcmp(wish, "auto") != 0)
         return err_set(err, ERR_USAGE, "VIADUCT_SPARE is '%s'; it must be auto or off", wish);
+    if (!c->worker || !c->ranks || c->mpirun || a->external_gang ||
+        a->worker.argv[0] != a->script.program ||
+        (a->script.own_loop && !strchr(a->script.program, '/')))
+        return 0;
     rank_place_of(&c->gpus, 0, &first);
     c->spare = spare_open(&(struct spare_setup){.loop = a->loop,
                                                 .log = &a->log,

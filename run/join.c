@@ -569,7 +569,7 @@ int joining_visit(const struct join_request *q, bool second, bool *interrupted)
     if (rc == 0 && !j.wishes.again)
         signals += !!uploads_finish(&j.uploads, &j.run, slurm_run_signalled(j.slurm), signals > 0);
     uploads_close(&j.uploads);
-    orphans_end();
+    orphans_end(false);
     if (!rundirs_is_lost(&j.run))
         lease_give_back(j.node_dir);
     rundirs_give_back(&j.run);

@@ -3,22 +3,26 @@
 #include <dirent.h>
 #include <signal.h>
 #include <stdlib.h>
+#include <string.h>
 #include <time.h>
 #include <unistd.h>
 
 #include "base/base.h"
 #include "launch/launch.h"
 
+#define SPARE_NAME "viaduct-spare" /* python/viaduct/world/entry/spare.py */
+
 enum { ROUNDS_MAX = 50, ROUND_NS = 10000000 }; /* one in a call that hangs never ends */
 
 /* Children in our own session are from before an exec, such as the `tee` of a shell script. */
-static bool is_orphan(pid_t pid)
+static bool is_orphan(pid_t pid, bool keeps_spares)
 {
     char name[32];
-    return pid > 0 && process_parent(pid, name) == getpid() && getsid(pid) != getsid(0);
+    return pid > 0 && process_parent(pid, name) == getpid() && getsid(pid) != getsid(0) &&
+           !(keeps_spares && strcmp(name, SPARE_NAME) == 0);
 }
 
-static unsigned kill_orphans(void)
+static unsigned kill_orphans(bool keeps_spares)
 {
     struct process_end end;
     unsigned count = 0;
@@ -27,7 +31,7 @@ static unsigned kill_orphans(void)
         return 0;
     for (const struct dirent *e; (e = readdir(all));) {
         pid_t pid = (pid_t)strtol(e->d_name, NULL, 10);
-        if (!is_orphan(pid))
+        if (!is_orphan(pid, keeps_spares))
             continue;
         count += kill(pid, SIGKILL) == 0;
         process_look(pid, &end);
@@ -37,8 +41,8 @@ static unsigned kill_orphans(void)
 }
 
 /* The children of each become ours when it ends. */
-void orphans_end(void)
+void orphans_end(bool keeps_spares)
 {
-    for (unsigned i = 0; i < ROUNDS_MAX && kill_orphans() > 0; i++)
+    for (unsigned i = 0; i < ROUNDS_MAX && kill_orphans(keeps_spares) > 0; i++)
         nanosleep(&(struct timespec){0, ROUND_NS}, NULL);
 }

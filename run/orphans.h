@@ -2,7 +2,8 @@
 #ifndef VIADUCT_RUN_ORPHANS_H
 #define VIADUCT_RUN_ORPHANS_H
 
-/* Kills what this process has adopted as a subreaper from the sessions of its agents. */
-void orphans_end(void);
+/* Kills what this process has adopted as a subreaper from the sessions of its agents.
+ * keeps_spares: the spare processes of unchanged programs stay, for the start after a pause. */
+void orphans_end(bool keeps_spares);
 
 #endif

@@ -421,7 +421,7 @@ static int run_one(struct supervisor *s, const struct run_request *q)
     if (s->opened)
         rundirs_close(&s->dir);
     if (s->script.program && s->loop)
-        orphans_end();
+        orphans_end(s->version.pauses);
     live_close(s->live);
     if (s->loop)
         loop_free(s->loop);

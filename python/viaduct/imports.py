@@ -40,8 +40,7 @@ class _Loader:
         pauses = self._spec.name in _FINDER.large and gc.isenabled()
         with _without_collections() if pauses else contextlib.nullcontext():
             self._loader.exec_module(module)
-        for callback in _FINDER.waiting.pop(self._spec.name, ()):
-            callback(sys.modules.get(self._spec.name, module))      # lazy ones replace themselves
+        announce(self._spec.name, module)
 
 
 class _Finder:
@@ -65,6 +64,12 @@ class _Finder:
 
 
 _FINDER = _Finder()
+
+
+def announce(name: str, module: ModuleType) -> None:
+    """Calls the functions that wait for this module, which is complete."""
+    for callback in _FINDER.waiting.pop(name, ()):
+        callback(sys.modules.get(name, module))     # lazy ones replace themselves
 
 
 def after_import(name: str, callback: Callback) -> None:

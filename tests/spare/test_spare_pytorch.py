@@ -133,8 +133,8 @@ def test_the_loop_is_imported_ahead_and_depends_on_no_variable():
 import sys, torch._dynamo
 from viaduct.spare import own_code, preload
 before = set(sys.modules)
-read = preload._run("from viaduct.spare import own_code; own_code.import_loop()",
-                    preload._open_files())
+read = preload.run_checked("from viaduct.spare import own_code; own_code.import_loop()",
+                    preload.open_files())
 assert not read, read
 homes = {name.partition(".")[0] for name in set(sys.modules) - before}
 assert "torch" not in homes, set(sys.modules) - before

@@ -6,7 +6,7 @@ import mmap
 import os
 import random
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -18,7 +18,7 @@ VETO_BYTES = 512
 OWN_HOOK = "/viaduct/world/entry/hook/sitecustomize.py"     # rank.py does its work in each fork
 # Those of torchrun's variables that differ between the forks of one spare.
 TORCHRUN_OF_RANKS = {"RANK", "LOCAL_RANK", "ROLE_RANK", "MASTER_ADDR", "MASTER_PORT",
-                     "TORCHELASTIC_RESTART_COUNT"}
+                     "TORCHELASTIC_RESTART_COUNT", "TORCHELASTIC_ERROR_FILE"}
 
 
 class UnfitImport(Unfit):
@@ -71,12 +71,34 @@ def _variables_read() -> Iterator[set[str]]:
         kind.__getitem__, kind.__iter__ = look_up, names_of
 
 
-def _open_files() -> set[str]:
+def open_files() -> set[str]:
     found = set()
     for fd in os.listdir("/proc/self/fd"):
         with contextlib.suppress(FileNotFoundError):  # the listing's own
             found.add(os.readlink(f"/proc/self/fd/{fd}"))
     return found
+
+
+def capture_output() -> int:
+    """Leads this process's output into a pipe, and returns the end for printed()."""
+    output, printing = os.pipe2(os.O_NONBLOCK)
+    for fd in (1, 2):
+        os.dup2(printing, fd)
+    os.close(printing)
+    return output
+
+
+def printed(output: int) -> bytes:
+    with contextlib.suppress(BlockingIOError):
+        return os.read(output, 1 << 20)
+    return b""
+
+
+def set_environment(variables: Mapping[str, str]) -> None:
+    """Touches only those that differ. Shared libraries keep what they have set themselves."""
+    for name in os.environ.keys() - variables.keys():
+        del os.environ[name]
+    os.environ.update(variables.items() - os.environ.items())
 
 
 def _generator_states() -> dict[str, object]:
@@ -100,7 +122,7 @@ def _has_lasting_threads() -> bool:
     return len(os.listdir("/proc/self/task")) > 1
 
 
-def _run(statement: str, files: set[str]) -> set[str]:
+def run_checked(statement: str, files: set[str]) -> set[str]:
     """Returns the names of the variables that the statement read."""
     generators = _generator_states()
     try:
@@ -109,7 +131,7 @@ def _run(statement: str, files: set[str]) -> set[str]:
     except (Exception, SystemExit) as why:  # the rank meets it again, and reports it
         raise Unfit(f"raises {type(why).__name__}") from why
     # A GPU's driver keeps /dev/nvidiactl or /dev/kfd open from its first call on.
-    opened = _open_files() - files
+    opened = open_files() - files
     if opened:
         raise Unfit(f"keeps {min(opened)} open")
     if "torch" in sys.modules and sys.modules["torch"].cuda.is_initialized():
@@ -148,19 +170,15 @@ def check_not_hidden(modules: set[str], folder: str) -> None:
 def preload(imports: Imports, count: int, named: set[str]) -> Preloaded:
     """Runs the first `count` statements. The script may set `named`. Raises UnfitImport."""
     done = Preloaded(imports, dict(os.environ), os.sched_getaffinity(0))
-    printed, printing = os.pipe2(os.O_NONBLOCK)
-    for fd in (1, 2):
-        os.dup2(printing, fd)
-    os.close(printing)
-    files = _open_files()
+    output = capture_output()
+    files = open_files()
     for index, statement in enumerate(imports.statements[:count]):
         before, had_compiler = dict(os.environ), COMPILER in sys.modules
         try:
-            read = _run(statement, files)
+            read = run_checked(statement, files)
         except Unfit as why:
             raise UnfitImport(index, f"`{statement}` {why}") from why
-        with contextlib.suppress(BlockingIOError):
-            done.output += os.read(printed, 1 << 20)
+        done.output += printed(output)
         done.read |= read
         if index == len(imports.statements) - 1 and not had_compiler:
             done.compiler_is_early = True
@@ -168,7 +186,7 @@ def preload(imports: Imports, count: int, named: set[str]) -> Preloaded:
             done.read_early |= read | done.written_early.keys()
             if named & (read | done.written_early.keys()):
                 raise UnfitImport(index, "the script sets a variable of the compiler")
-    os.close(printed)
+    os.close(output)
     return done
 
 

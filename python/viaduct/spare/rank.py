@@ -16,10 +16,10 @@ from typing import NamedTuple, NoReturn
 
 from ..errors import EXIT_AGAIN
 from . import guard, own_code
+from .orders import ROOM
 from .preload import Preloaded, check_rank
 from .script import COMPILER, Unfit, imports_of
 
-ROOM = "VIADUCT_SPARE_ROOM"  # agent/spare.c
 ARGUMENTS_FIELD, ENVIRONMENT_FIELD = 48, 50  # of /proc/PID/stat: where each begins, then ends
 
 
@@ -58,7 +58,7 @@ def show_command(words: list[str]) -> None:
     _overwrite(*_area(ARGUMENTS_FIELD), words)
 
 
-def _set_variables(variables: dict[str, str]) -> None:
+def set_variables(variables: dict[str, str]) -> None:
     """Also in /proc/PID/environ, where people look for the rank of a process."""
     os.environ.pop(ROOM, None)
     os.environ.update(variables)
@@ -72,14 +72,15 @@ def _set_variables(variables: dict[str, str]) -> None:
         address += len(entry) + 1
 
 
-def _reseed() -> None:
+def reseed() -> None:
     """A fresh interpreter takes its seeds from the system. `random` does so at each fork."""
-    sys.modules["torch"].default_generator.seed()
+    if "torch" in sys.modules:
+        sys.modules["torch"].default_generator.seed()
     if "numpy.random" in sys.modules:
         sys.modules["numpy.random"].seed()
 
 
-def _run_as_main(script: str) -> None:
+def run_as_main(script: str) -> None:
     module = types.ModuleType("__main__")
     vars(module).update(__file__=script, __cached__=None, __builtins__=builtins,
                         __loader__=SourceFileLoader("__main__", script), __annotations__={})
@@ -158,12 +159,12 @@ class Rank:
             del os.environ[name]
         os.environ.update({n: done.environment[n] for n in done.written_early
                            if n in done.environment})
-        _set_variables(self._order.variables)
+        set_variables(self._order.variables)
         show_command([sys.executable, *self._command])
         sys.argv[:] = self._command
         if sys.version_info >= (3, 10):
             sys.orig_argv[1:] = self._command
-        _reseed()
+        reseed()
         self._take_place()
         os.write(2, done.output)
         own_code.forget_package()
@@ -173,4 +174,4 @@ class Rank:
         guard.watch(done.read_early, done.written_early, self._on_change)
         if done.compiler_is_early:
             guard.release_at_import(COMPILER)
-        _run_as_main(script)
+        run_as_main(script)

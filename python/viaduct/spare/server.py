@@ -5,7 +5,6 @@ lines: `ready MODULES`, `forked PID`, or `fresh REASON` if ranks need a fresh in
 """
 from __future__ import annotations
 
-import contextlib
 import gc
 import os
 import signal
@@ -13,6 +12,7 @@ import socket
 import sys
 
 from . import own_code
+from .orders import inheritable
 from .preload import Preloaded, UnfitImport, check_interpreter, check_not_hidden, preload
 from .rank import Rank, parse_order, show_command
 from .script import COMPILER, LIBRARIES, Unfit, imports_of, variables_named
@@ -26,15 +26,6 @@ def _say(agent: socket.socket, line: str) -> None:
     agent.sendall(os.fsencode(line.replace("\n", " ") + "\n"))
 
 
-def _inheritable() -> set[int]:
-    found = set()
-    for fd in map(int, os.listdir("/proc/self/fd")):
-        with contextlib.suppress(OSError):  # the listing's own
-            if os.get_inheritable(fd):
-                found.add(fd)
-    return found
-
-
 def _prepare(agent: socket.socket, command: list[str], limit: int | None) -> Preloaded:
     """Runs the script's first imports, at most `limit` statements."""
     check_interpreter()
@@ -44,7 +35,7 @@ def _prepare(agent: socket.socket, command: list[str], limit: int | None) -> Pre
         sys.path.insert(0, folder)
     sys.argv[:] = command
     imports, environment = imports_of(command[0]), dict(os.environ)
-    inherited = _inheritable()
+    inherited = inheritable()
     gc.disable()  # imports make little garbage
     try:
         done = preload(imports, len(imports.statements) if limit is None else limit,
@@ -53,7 +44,7 @@ def _prepare(agent: socket.socket, command: list[str], limit: int | None) -> Pre
         if why.index < imports.required:
             raise
         # An import cannot be undone, so a new process stops before it.
-        for fd in _inheritable() - inherited:
+        for fd in inheritable() - inherited:
             os.set_inheritable(fd, False)
         agent.set_inheritable(True)
         os.execve(sys.executable, [sys.executable, "-c", ENTRY.format(why.index),

@@ -60,11 +60,15 @@ def send(name: int, signal_number: int) -> None:
             os.kill(pid, signal_number)
 
 
+# The pid of the process that stands in for a parent above a program that a spare process has forked.
+KEEPERS: set[int] = set()
+
+
 def starters_of(pid: int) -> list[int]:
     """Returns the processes between this one and its descendant `pid`, the oldest first."""
     found: list[int] = []
     while status := status_of(pid):
-        if (pid := status.parent) == os.getpid():
+        if (pid := status.parent) == os.getpid() or pid in KEEPERS:
             return found
         found.insert(0, pid)
     return []
@@ -79,6 +83,8 @@ def descendants(pid: int) -> Iterator[int]:
         for thread in os.listdir(f"/proc/{pid}/task"):
             with contextlib.suppress(OSError):
                 children += Path(f"/proc/{pid}/task/{thread}/children").read_text().split()
+    for keeper in KEEPERS if pid == os.getpid() else ():
+        yield from descendants(keeper)
     for child in map(int, children):
         if child not in BESIDE_PROGRAM:
             yield child

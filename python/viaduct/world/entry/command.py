@@ -11,6 +11,8 @@ from .. import channel
 from . import preload
 
 HOOK = os.path.join(os.path.dirname(os.path.abspath(__file__)), "hook")
+RECORDS = "VIADUCT_RECORDS_BELOW"   # a pid; the child of that process records its imports
+IMPORTS = "imports"                 # the request that carries the record
 # A copy of the variables of FIXED. A launcher gives them to its rank, whatever a shell has set.
 COPY = "VIADUCT_RANK_VARIABLES"
 FIXED = ("RANK", "LOCAL_RANK", "ROLE_RANK", "GROUP_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE",

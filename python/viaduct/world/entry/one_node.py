@@ -14,7 +14,8 @@ from ... import patches
 from ...common.messages.place import from_environment
 from .. import channel
 
-_origin: dict[int, str] = {}    # the pid and the working folder of this Python at its start
+# By the pid of this Python: its working folder, arguments and variables at its start.
+_origin: dict[int, tuple[str, list[str], dict[str, str]]] = {}
 # The lengths of the data sets that have a sampler for RANK, and one for another LOCAL_RANK.
 _sampled: set[int] = set()
 _sampled_locally: set[int] = set()
@@ -26,14 +27,15 @@ def _is_local_rank(rank: object, size: object) -> bool:
     return is_local and size in (-1, place.size)
 
 
-def _words(name: str) -> list[bytes]:
-    """As this process got them, before the program changed anything."""
-    return Path("/proc/self", name).read_bytes().split(b"\0")[:-1]
+def _arguments() -> list[str]:
+    """Returns those of the interpreter. Python 3.9 does not keep them."""
+    return list(getattr(sys, "orig_argv", None) or
+                os.fsdecode(Path("/proc/self/cmdline").read_bytes()).split("\0")[:-1])[1:]
 
 
 def _is_the_program() -> bool:
     """Not a process that the program has started with multiprocessing."""
-    return os.getpid() in _origin and b"--multiprocessing-fork" not in _words("cmdline")
+    return os.getpid() in _origin and "--multiprocessing-fork" not in _origin[os.getpid()][1]
 
 
 def begin_again_if_local(rank: int, size: int, gpus: int) -> None:
@@ -44,12 +46,11 @@ def begin_again_if_local(rank: int, size: int, gpus: int) -> None:
     channel.notice("local_rank_as_rank", (
         "the program gives LOCAL_RANK to init_process_group as its rank, which works only on one "
         "node. So the ranks of other nodes run their first lines again, with LOCAL_RANK=RANK"))
-    env = dict(word.partition(b"=")[::2] for word in _words("environ"))
-    env[b"LOCAL_RANK"] = b"%d" % place.rank
+    folder, arguments, env = _origin[os.getpid()]
     sys.stdout.flush()
     sys.stderr.flush()
-    os.chdir(_origin[os.getpid()])
-    os.execve(sys.executable, [os.fsencode(sys.executable), *_words("cmdline")[1:]], env)
+    os.chdir(folder)
+    os.execve(sys.executable, [sys.executable, *arguments], {**env, "LOCAL_RANK": str(place.rank)})
 
 
 def _new_sampler(original: Callable[..., None], sampler: Any, *arguments: Any,
@@ -75,5 +76,5 @@ def _check_samplers() -> None:
 
 def install() -> None:
     """Before the program runs."""
-    _origin[os.getpid()] = os.path.realpath("/proc/self/cwd")
+    _origin[os.getpid()] = os.path.realpath("/proc/self/cwd"), _arguments(), dict(os.environ)
     patches.wrap("torch.utils.data.distributed:DistributedSampler.__init__", _new_sampler)

@@ -2,19 +2,23 @@
 from __future__ import annotations
 
 import atexit
+import contextlib
 import functools
 import os
 from types import ModuleType
 from typing import TYPE_CHECKING
 
 from ...common.messages import place
+from ...common.messages.mail import WorldLost
 from ...imports import after_import, hasten_import
+from ...spare.record import Recorder
 from .. import channel
 from ..folder.program import removals
 from ..saving import exits, handlers, lightning, trainer
 from ..sight import loggers, stacks
-from ..version import imported
+from ..version import imported, reading
 from . import container, frameworks, launchers, one_node, watch
+from .command import IMPORTS, RECORDS
 
 if TYPE_CHECKING:
     from torch.utils.hooks import RemovableHandle
@@ -115,9 +119,25 @@ def refuse_join() -> None:
                  "do not. Set `parallel: script` in the spec")
 
 
-def hook() -> None:
+def _record_imports() -> None:
+    """Tells the parent at the first step what this process has imported, for its spare process."""
+    recorder, pid = Recorder(), os.getpid()
+
+    @functools.cache
+    def tell() -> None:
+        if pid == os.getpid():
+            with contextlib.suppress(channel.Refused, WorldLost):
+                channel.ask(IMPORTS, record=recorder.end())
+
+    channel.AFTER_STEP.append(tell)
+
+
+def hook(is_fork: bool = False) -> None:
+    """is_fork: this process is a fork of a spare process, which needs no further record."""
     if place.VARIABLE not in os.environ:
         return
+    if reading.VARIABLE in os.environ:      # first, because it may start Python again
+        reading.install()
     if folder := os.environ.get(channel.VARIABLE):
         try:
             watch.mark_hooked(folder)
@@ -138,5 +158,7 @@ def hook() -> None:
         trainer.install()
         lightning.install()
         loggers.install()
+        if not is_fork and os.environ.get(RECORDS) == str(os.getppid()):
+            _record_imports()
         if os.environ.get("LOCAL_RANK") == "0":     # a shell script may prepare its data first
             atexit.register(imported.tell, has_stepped=False)

@@ -26,7 +26,7 @@ from ...compress.needs import ExportError, check_packages
 from ...errors import EXIT_AGAIN, GANG_OVER, JOB_FAILED, MAY_PASS, ViaductError
 from .. import channel
 from ..entry import loading, watch
-from ..entry.command import program_command
+from ..entry.command import IMPORTS, RECORDS, program_command
 from ..equal.inputs import Inputs
 from ..folder.copies import Copies, newest_key
 from ..folder.program import missing
@@ -47,6 +47,7 @@ from .progress import LOOK_S, STEPPED, Progress
 from .requests import Requests
 from .rounds import Rounds, errors_of, remember_error
 from .shell import Shell
+from .spare import Spare
 
 ROUND_S = 1.0
 LINK_WAIT_S = 0.2       # an error of one thread may only mean that the link has ended
@@ -339,10 +340,16 @@ class Parent:
         if "nan_step" in copies.label:
             own[channel.HAD_NAN] = "1"
         argv, env = program_command(place, argv, {**os.environ, **own}, start.before.starts)
+        spare = Spare.of(argv, env, has_edits=bool(pins.edited))
+        if spare:
+            env[RECORDS] = str(os.getpid())
+            self._requests.handlers[IMPORTS] = spare.learn
         values = self._show_program(place)
         watcher = self._watch_program(env)
         self._progress.begin()
-        code = 0 if self._had_finished else self._program.run(argv, env)
+        code = 0 if self._had_finished else self._program.run(argv, env, spare)
+        if spare and spare.unfit:       # no fault of the program
+            raise Died(EXIT_AGAIN, spare.unfit)
         values.flush()      # before the leader may end the run
         code = self._member.note_end(code)
         self._progress.look()

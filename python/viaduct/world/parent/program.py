@@ -14,6 +14,7 @@ from typing import Callable
 
 from .. import processes
 from . import filters
+from .spare import RESET_SIGNALS, Spare
 
 TAIL_BYTES = 1 << 15
 OUTPUT_WAIT_S = 0.5     # a process that the program has left behind may hold the pipe open
@@ -21,7 +22,6 @@ KILL_WAIT_S = 1.0
 LOOK_S = 0.02
 # Leads the group. Its input ends with the parent, however that dies.
 KEEPER = "trap '' TERM INT HUP USR1 USR2; read line; rm -rf -- \"$1\"; kill -KILL 0"
-RESET_SIGNALS = (signal.SIGPIPE, signal.SIGXFSZ, signal.SIGINT)
 
 
 class Program:
@@ -41,8 +41,11 @@ class Program:
         self._was_held = False      # see _hold()
         self._tail = b""
 
-    def run(self, argv: Sequence[str], env: Mapping[str, str]) -> int:
-        """Returns the exit code, or the negative number of a signal."""
+    def run(self, argv: Sequence[str], env: Mapping[str, str], spare: Spare | None = None) -> int:
+        """Returns the exit code, or the negative number of a signal.
+
+        spare: forks the program, if it can.
+        """
         path = argv[0] if os.sep in argv[0] else shutil.which(argv[0], path=env.get("PATH"))
         if not path:
             raise FileNotFoundError(errno.ENOENT, "No such command on the PATH", argv[0])
@@ -50,14 +53,17 @@ class Program:
             if self._ends:
                 return -signal.SIGTERM
             output, its_end = os.pipe()
-            pid = os.posix_spawn(
-                path, list(argv), env, setpgroup=self._group, setsigdef=RESET_SIGNALS,
-                file_actions=[(os.POSIX_SPAWN_DUP2, its_end, fd) for fd in (1, 2)])
+            if fork := spare and spare.fork(argv, env, its_end):
+                pid, self._group = fork.pid, fork.group
+            else:
+                pid = os.posix_spawn(
+                    path, list(argv), env, setpgroup=self._group, setsigdef=RESET_SIGNALS,
+                    file_actions=[(os.POSIX_SPAWN_DUP2, its_end, fd) for fd in (1, 2)])
             os.close(its_end)
             self._pid = pid
             self._copier = threading.Thread(target=self._copy, args=[output], daemon=True)
             self._copier.start()
-        code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+        code = fork.wait() if fork else os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
         if self._was_held:      # the code is that of a race; exits.py has noted the rank's own
             code = -signal.SIGTERM
         # A shell or a launcher dies of SIGTERM at once, while its rank still saves.

@@ -45,8 +45,6 @@ def _hook() -> None:
             return
     if "VIADUCT_PLACE" in os.environ:
         _import_own_package()
-        if "VIADUCT_PINNED" in os.environ:      # first, because it may start Python again
-            importlib.import_module("viaduct.world.version.reading").install()
         from viaduct.world.entry.start import hook
         hook()
         return

@@ -1,0 +1,169 @@
+"""Repeats the recorded imports of an unchanged program in its spare process.
+
+Each import becomes a Step, which holds all that a fork needs to check and to repeat its effects.
+"""
+from __future__ import annotations
+
+import atexit
+import contextlib
+import functools
+import logging
+import os
+import re
+import signal
+import sys
+from collections.abc import Callable, Collection, Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from . import preload
+from .record import Record
+from .script import LIBRARIES, Unfit
+
+# The spare imports only these, and what they import. Another library may patch PyTorch at its
+# import, and that would stay in a fork whose script no longer imports it.
+TESTED = {*LIBRARIES, "lightning", "lightning_fabric", "pytorch_lightning", "torchmetrics",
+          "torchvision"} - {"viaduct"}
+# These describe a start or a rank. They count only if Python code reads them during an import.
+OF_START = re.compile(r"(VIADUCT|TORCHELASTIC|MASTER|SLURM)_.*|(.*_)?(RANK|WORLD_SIZE|LOCAL_SIZE)")
+_STANDARD = os.path.dirname(os.__file__) + os.sep
+_INSTALLED = re.compile(r"/(site|dist)-packages(/|$)")
+
+
+@dataclass
+class Step:
+    """One import of the program, with all modules that it has loaded."""
+
+    name: str
+    modules: dict[str, Any]     # in the order in which they became complete
+    added: list[tuple[dict[str, Any], str]]     # names that it has given to earlier packages
+    environment: dict[str, str]     # before it
+    written: dict[str, str]
+    read: set[str]
+    is_native: bool     # it has loaded a shared library, which may have read any variable
+    exit_handlers: list[Callable[[], object]]
+    output: bytes
+
+    def differing(self, environment: Mapping[str, str]) -> set[str]:
+        """Returns the variables that could give this import another result in that environment."""
+        return {name for name, _ in environment.items() ^ self.environment.items()
+                if name in self.read or (self.is_native and not OF_START.fullmatch(name))}
+
+
+def names_in(module: object) -> dict[str, Any]:
+    """Returns a module's globals without loading a lazy module. Any object can be a module."""
+    with contextlib.suppress(AttributeError):
+        if isinstance(names := object.__getattribute__(module, "__dict__"), dict):
+            return names
+    return {}
+
+
+def file_of(module: object) -> str:
+    return file if isinstance(file := names_in(module).get("__file__"), str) else ""
+
+
+def _is_standard(name: str) -> bool:
+    """Returns whether the module's package belongs to Python. A fork does not hide these."""
+    spec = names_in(sys.modules.get(name.partition(".")[0])).get("__spec__")
+    origin = getattr(spec, "origin", None) or ""
+    return origin in ("built-in", "frozen") or (
+        origin.startswith(_STANDARD) and not _INSTALLED.search(origin))
+
+
+def _shared_libraries() -> set[bytes]:
+    found = re.findall(rb"/.*\.so\b.*", Path("/proc/self/maps").read_bytes())
+    return {path for path in found if b"/lib-dynload/" not in path}
+
+
+def _process_settings() -> tuple[object, ...]:
+    return ([signal.getsignal(number) for number in signal.valid_signals()], os.getcwd(),
+            list(logging.root.handlers), logging.root.level, sys.stdout, sys.stderr)
+
+
+@contextlib.contextmanager
+def _exit_handlers() -> Iterator[list[Callable[[], object]]]:
+    """Holds back what an import registers, because the order among all handlers matters."""
+    register, held, is_open = atexit.register, [], True
+
+    def holding(function: Any, /, *arguments: object, **keywords: object) -> Any:
+        # Python's own modules are never hidden, so nothing would register their handlers later.
+        if not is_open or _is_standard(sys._getframe(1).f_globals.get("__name__", "")):
+            return register(function, *arguments, **keywords)
+        held.append(functools.partial(function, *arguments, **keywords))
+        return function
+
+    atexit.register = holding
+    try:
+        yield held
+    finally:
+        atexit.register, is_open = register, False
+
+
+class Replay:
+    def __init__(self, record: Record) -> None:
+        self._record = record
+        self._own = tuple(os.path.abspath(entry) + os.sep for entry in sys.path
+                          if not (entry + os.sep).startswith(_STANDARD)
+                          and not _INSTALLED.search(entry))
+        self._printed = preload.capture_output()
+        self._files = preload.open_files()
+        self.steps: list[Step] = []
+        self.passed: set[str] = set()       # these were not loaded at their place in the record
+
+    def run(self, also: Collection[str], ends: Collection[str]) -> None:
+        """Imports the tested libraries and `also`, up to the first of `ends`.
+
+        Raises preload.UnfitImport with the place of the module in the record.
+        """
+        for index, (name, environment) in enumerate(self._record.modules):
+            if name in ends:
+                break
+            if name in sys.modules:
+                continue
+            if name not in also and name.partition(".")[0] not in TESTED:
+                self.passed.add(name)
+                continue
+            try:
+                self.steps.append(self._import(name, self._record.environments[environment]))
+            except Unfit as why:
+                raise preload.UnfitImport(index, f"`import {name}` {why}") from why
+        os.close(self._printed)
+
+    def early(self) -> set[str]:
+        """Returns the modules that a library has loaded, but the program had imported before."""
+        return {name for name in self.passed & sys.modules.keys() if not _is_standard(name)}
+
+    def _import(self, name: str, environment: Mapping[str, str]) -> Step:
+        before = {key: value for key, value in environment.items()
+                  if not key.startswith("VIADUCT_")}    # they would rouse the preloaded library
+        preload.set_environment(before)
+        known, libraries, settings = set(sys.modules), _shared_libraries(), _process_settings()
+        packages = [(names, set(names)) for step in self.steps
+                    for names in map(names_in, step.modules.values()) if "__path__" in names]
+        with _exit_handlers() as handlers:
+            read = preload.run_checked(f"import {name}", self._files)
+        modules = {key: module for key, module in sys.modules.items()
+                   if key not in known and key != "__mp_main__" and not _is_standard(key)}
+        for file in map(file_of, modules.values()):
+            if file.startswith(self._own) and not _INSTALLED.search(file):
+                raise Unfit(f"loads {file}, which is not installed")
+        if settings != _process_settings():
+            raise Unfit("sets a signal handler, the working folder or the output")
+        added = [(names, key) for names, keys in packages for key in names.keys() - keys]
+        return Step(name, modules, added, before, dict(os.environ.items() - before.items()), read,
+                    libraries != _shared_libraries(), handlers, preload.printed(self._printed))
+
+
+def stamps() -> Callable[[], str]:
+    """Returns a function that names a loaded file or a folder of packages that has changed since."""
+    def stamp(path: str) -> object:
+        with contextlib.suppress(OSError):
+            status = os.stat(path)
+            return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
+        return None
+
+    paths = {*map(file_of, list(sys.modules.values())), *filter(_INSTALLED.search, sys.path),
+             *map(os.fsdecode, _shared_libraries()), sys.executable}
+    known = {path: stamp(path) for path in paths}
+    return lambda: next((path for path, then in known.items() if stamp(path) != then), "")

@@ -1,0 +1,97 @@
+"""Turns a fork of a rank's spare process into `python3 SCRIPT ARGUMENTS` with Viaduct's hook."""
+from __future__ import annotations
+
+import atexit
+import fcntl
+import gc
+import importlib
+import json
+import mmap
+import os
+import signal
+import sys
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import NoReturn
+
+from ...errors import EXIT_AGAIN
+from ...spare import preload, rank
+from ...spare.hidden import Hidden
+from ...spare.orders import Order
+from .. import channel
+from . import start, watch
+from .command import RECORDS
+
+
+class Veto:
+    """Memory that the spare and its forks share. A fork notes there why no other may follow."""
+
+    def __init__(self, memory: mmap.mmap) -> None:
+        self._memory = memory
+
+    def note(self, why: str, late_import: str) -> None:
+        text = json.dumps([why[:300], late_import[:300]]).encode()
+        self._memory[:] = text.ljust(len(self._memory), b"\0")[:len(self._memory)]
+
+    def _read(self) -> list[str]:
+        return list(json.loads(self._memory[:].rstrip(b"\0") or b'["", ""]'))
+
+    def why(self) -> str:
+        return self._read()[0]
+
+    def late_import(self) -> str:
+        """Names the import that has cost a restart of all ranks. No later spare makes it."""
+        return self._read()[1]
+
+
+class Program:
+    def __init__(self, order: Order, descriptors: Sequence[int], hidden: Hidden, veto: Veto,
+                 shown: Mapping[str, str]) -> None:
+        """shown: the variables with which the spare has started, and which /proc still shows."""
+        self._order, self._descriptors = order, descriptors
+        self._hidden, self._veto, self._shown = hidden, veto, shown
+        self._pid, self._folder = os.getpid(), os.getcwd()
+
+    def _take_descriptors(self) -> None:
+        above = max(*self._order.descriptors, *self._descriptors) + 1
+        moved = [fcntl.fcntl(fd, fcntl.F_DUPFD, above) for fd in self._descriptors]
+        for fd in self._descriptors:
+            os.close(fd)
+        for fd, number in zip(moved, self._order.descriptors):
+            os.dup2(fd, number)
+            os.close(fd)
+
+    def _give_up(self, name: str, why: str) -> NoReturn:
+        """Starts again in a fresh interpreter, because that import would have had another result."""
+        order = self._order
+        has_begun = os.getpid() != self._pid or channel.is_stepping() or watch.is_grouped(
+            order.environment[channel.VARIABLE])
+        text = f"this rank starts again in a fresh interpreter: {why}"
+        self._veto.note(text if has_begun else why, name * has_begun)
+        sys.stdout.flush()
+        os.write(2, os.fsencode(f"viaduct: {text}\n"))
+        if has_begun:   # other ranks are connected to this one, so all must start again
+            os._exit(EXIT_AGAIN)
+        os.chdir(self._folder)
+        os.execve(sys.executable, order.argv, {**order.environment, RECORDS: str(os.getppid())})
+
+    def run(self) -> None:
+        """Returns when the script has ended."""
+        argv, environment = self._order.argv, self._order.environment
+        self._take_descriptors()
+        preload.set_environment(environment)
+        rank.set_variables(dict(environment.items() - self._shown.items()))
+        rank.show_command(argv)
+        Path("/proc/self/comm").write_text(os.path.basename(argv[0]))
+        sys.argv[:] = argv[1:]
+        vars(sys)["orig_argv"] = list(argv)
+        rank.reseed()
+        self._hidden.serve(self._give_up)
+        atexit.register(gc.unfreeze)    # so that the last collection closes the script's files
+        signal.pthread_sigmask(signal.SIG_SETMASK, ())
+        del sys.modules["_viaduct"]     # the hook has taken the spare for a rank of an own loop
+        importlib.reload(sys.modules["viaduct"])    # its first lines depend on the mode
+        start.hook(is_fork=True)
+        if not getattr(sys.flags, "safe_path", False):
+            sys.path.insert(0, os.path.dirname(os.path.realpath(argv[1])))
+        rank.run_as_main(os.path.join(self._folder, argv[1]))

@@ -1,0 +1,170 @@
+"""The spare process of one rank: repeats the imports of an earlier start, and forks the program.
+
+It outlives the parent that has started it, so a fork is no child of the parent that asks for it.
+A keeper between the spare and the program stands in for that parent.
+"""
+from __future__ import annotations
+
+import contextlib
+import gc
+import json
+import mmap
+import os
+import select
+import signal
+import socket
+import sys
+import threading
+from pathlib import Path
+from typing import Any, NoReturn
+
+from ...spare import preload, replay
+from ...spare.hidden import Hidden
+from ...spare.orders import ENTRY, Line, Order, inheritable, surroundings, to_stdin
+from ...spare.rank import show_command
+from ...spare.record import Record
+from ...spare.script import Unfit
+from ...spare.server import BLOCKED
+from .. import processes
+from .forked import Program, Veto
+
+NAME = "viaduct-spare"      # run/orphans.c lets a process of that name outlive an `apply`
+LOOK_S = 0.2
+ORDER_S = 5.0
+VETO_BYTES = 4096
+
+
+def _name_process(name: str) -> None:
+    Path("/proc/self/comm").write_text(name)
+
+
+class _Spare:
+    def __init__(self, plan: dict[str, Any]) -> None:
+        self._plan = plan
+        self._command, self._environment = sys.argv[1:], dict(os.environ)
+        self._surroundings = surroundings()
+        self._veto = Veto(mmap.mmap(-1, VETO_BYTES))
+        self._steps = self._import()
+        self._hidden = Hidden(self._steps)
+        self._changed_file = replay.stamps()
+
+    def _begin_again(self, **changes: object) -> NoReturn:
+        """Replaces this process, because an import cannot be undone."""
+        os.dup2((source := to_stdin({**self._plan, **changes, "is_orphan": True})).fileno(), 0)
+        source.close()
+        os.execve(sys.executable, [sys.executable, "-c", ENTRY, *self._command], self._environment)
+
+    def _import(self) -> list[replay.Step]:
+        plan = self._plan
+        record, ends = Record(*plan["record"]), plan["ends"]
+        preload.check_interpreter()
+        sys.argv[:] = plan["argv"][1:]
+        # A library may look for an optional module, and find one of the user's.
+        sys.path.insert(0, folder := os.path.dirname(os.path.realpath(sys.argv[0])))
+        gc.disable()    # imports make little garbage
+        imports = replay.Replay(record)
+        try:
+            imports.run(set(plan["also"]), [*ends, *plan.get("unfit", ())])
+        except preload.UnfitImport as why:
+            self._begin_again(unfit=[record.modules[why.index][0]],
+                              note=f"the spare process has not made all imports, because {why}")
+        if early := imports.early():
+            self._begin_again(also=[*plan["also"], *early])
+        gc.enable()
+        sys.path.remove(folder)
+        return imports.steps
+
+    def _check(self, order: Order) -> None:
+        """Raises Unfit if a fork would differ from the interpreter that the order describes."""
+        if why := self._veto.why():
+            raise Unfit(why)
+        if order.argv[0] != sys.executable or order.surroundings != self._surroundings:
+            raise Unfit("it has another Python, working folder, container or set of cores")
+        read = {name for step in self._steps for name in step.read}
+        for name, _ in sorted(order.environment.items() ^ self._environment.items()):
+            if name in read or not replay.OF_START.fullmatch(name):
+                raise Unfit(f"{name} has changed")
+        if path := self._changed_file():
+            raise Unfit(f"{path} has changed")
+        preload.check_not_hidden(sys.modules.keys() - self._hidden.names,
+                                 os.path.dirname(os.path.realpath(order.argv[1])))
+
+    def _keep(self, line: Line, order: Order) -> Program:
+        """Runs in the keeper, and returns only in the program.
+
+        The keeper leads the program's group, reports its end, and kills the group after the parent.
+        """
+        os.setpgid(0, 0)
+        if not (pid := os.fork()):
+            line.socket.close()
+            return Program(order, line.descriptors, self._hidden, self._veto, self._environment)
+
+        def report() -> None:
+            code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+            with contextlib.suppress(OSError):
+                line.send([code, self._veto.why() if self._veto.late_import() else ""])
+
+        try:
+            _name_process("viaduct-keeper")
+            while line.descriptors:
+                os.close(line.descriptors.pop())
+            line.send([pid, os.getpid(), self._plan["note"]])
+            threading.Thread(target=report, daemon=True).start()
+            line.socket.settimeout(None)
+            line.socket.recv(1)
+        finally:
+            os.killpg(0, signal.SIGKILL)
+        raise AssertionError("the keeper is part of its group")
+
+    def _answer(self, line: Line, listener: socket.socket) -> Program | None:
+        line.socket.settimeout(ORDER_S)
+        if (message := line.receive()) is None:     # the parent has a newer record
+            listener.close()
+            line.send([*self._plan["ends"], *filter(None, [self._veto.late_import()])])
+            os._exit(0)
+        order = Order(*message)
+        try:
+            self._check(order)
+        except Unfit as why:
+            line.send([0, 0, f"this rank starts in a fresh interpreter: {why}"])
+            return None
+        if os.fork():
+            return None
+        listener.close()
+        return self._keep(line, order)
+
+    def serve(self) -> Program:
+        """Returns only in a program. The spare ends with its owner."""
+        gc.freeze()     # a collection would write to these objects, and so copy their pages
+        listener = socket.socket(socket.AF_UNIX)
+        listener.bind(self._plan["address"])    # only now, so that no start waits for the imports
+        listener.listen()
+        while processes.pid_of(self._plan["owner"]):
+            with contextlib.suppress(ChildProcessError):
+                os.waitpid(-1, os.WNOHANG)
+            if select.select([listener], [], [], LOOK_S)[0]:
+                with contextlib.suppress(OSError, ValueError), contextlib.ExitStack() as after:
+                    line = Line(listener.accept()[0])
+                    after.callback(line.close)
+                    if program := self._answer(line, listener):
+                        after.pop_all()
+                        return program
+        os._exit(0)
+
+
+def main() -> None:
+    """Reads its plan from the standard input. Returns only in a program, when that has ended."""
+    signal.pthread_sigmask(signal.SIG_BLOCK, BLOCKED)
+    with open(0, closefd=False, encoding="ascii") as source:
+        plan = json.load(source)
+    if not plan.get("is_orphan") and os.fork():
+        os._exit(0)
+    for fd in inheritable() - {0, 1, 2}:    # such as the lock that all processes of a start hold
+        os.close(fd)
+    _name_process(NAME)
+    show_command([sys.executable, "viaduct.spare"])     # `pkill -f train.py` is for the ranks
+    try:
+        program = _Spare(plan).serve()
+    except (Unfit, OSError):    # the rank keeps starting in fresh interpreters
+        os._exit(0)
+    program.run()
