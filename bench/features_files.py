@@ -83,14 +83,14 @@ def _exports(table: Table, folder: Path, size: str) -> None:
 
 def _registry(table: Table, folder: Path, size: str) -> None:
     """Each turn registers the ONNX export under a new name."""
-    def each_turn(*words: object) -> Cost:
+    def each_turn(*words: str) -> Cost:
         name = f"m{next(numbers[words[0]])}"
-        return command(VIADUCT, "models", *(str(each).format(name) for each in words), cwd=folder)
+        return command(VIADUCT, "models", *(each.format(name) for each in words), cwd=folder)
 
     numbers = {"register": itertools.count(), "promote": itertools.count()}
     by_hand = functools.partial(command, "sh", "-c", COPY_BY_HAND, "run/export/float/.", "copy",
                                 cwd=folder)
-    for words in ("register", "run", "--model", "{}"), ("promote", "{}", 1):
+    for words in ("register", "run", "--model", "{}"), ("promote", "{}", "1"):
         table.compare(f"models {words[0]}", size, 3, functools.partial(each_turn, *words),
                       {"cp, sync, hash": by_hand})
     for verb, tool in ("ls", ["ls", "-l"]), ("verify", ["openssl", "dgst", "-sha256"]):

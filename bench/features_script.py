@@ -60,7 +60,7 @@ class Rank:
             "all_to_all_single": lambda _: dist.all_to_all_single(other, whole),
             "send and recv": lambda root: (dist.send if bool(root) == (rank > far) else dist.recv)(
                 whole, far),
-            "all_gather_object": lambda _: dist.all_gather_object([None] * size, body),
+            "all_gather_object": lambda _: dist.all_gather_object([b""] * size, body),
             "barrier": lambda _: dist.barrier()}
         call = rooted[name.removesuffix(" bf16")]
         self._work = lambda: call(next(roots))
@@ -95,7 +95,9 @@ class Rank:
 
     def by_hand(self, tensors: int) -> None:
         def add_up() -> None:
-            for work in [dist.all_reduce(each.grad, async_op=True) for each in model.parameters()]:
+            works = [dist.all_reduce(each.grad, async_op=True) for each in model.parameters()
+                     if each.grad is not None]
+            for work in filter(None, works):
                 work.wait()
         self._train(model := small_layers(tensors), add_up)
 
