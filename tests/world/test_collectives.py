@@ -180,6 +180,29 @@ def test_a_small_call_passes_large_ones_unless_it_uses_their_memory():
     assert in_group(world, rank) == [(False, 9, [9, 3])] * 3
 
 
+def test_a_call_finds_the_open_calls_on_its_memory_without_a_look_at_all(monkeypatch):
+    looks, overlap, started = [], calls.overlap, threading.Event()
+    monkeypatch.setattr(calls, "overlap", lambda *given: looks.append(1) or overlap(*given))
+    count, width = 100, calls.REGION_BYTES // 4
+
+    def rank(group):
+        row, wide = torch.ones(count * width), torch.ones((calls.REGIONS_MAX + 1) * width)
+        parts = [*row.split(width), wide[:1], wide, wide[-1:], row[width - 1:width + 1]]
+        if group.rank():
+            started.wait()
+        works = list(map(group.allreduce, parts))
+        if not group.rank():
+            followed = [set(group._calls.before(calls.Call("", [each], [each])))
+                        for each in (row[:1], wide[width:width + 1], wide)]
+            started.set()
+            assert followed == [{works[0]}, {works[-3]}, set(works[-4:-1])]
+        group.barrier().wait()
+        assert not group._calls._by_region
+        return row[width - 2:width + 2].tolist(), wide[[0, 1, -1]].tolist()
+    assert in_group(World(1, 1), rank) == [([2, 4, 4, 2], [4, 2, 4])] * 2
+    assert len(looks) < 20 * count
+
+
 @pytest.mark.parametrize("as_on_gpu", [False, True])
 def test_calls_in_callbacks_match_in_any_order(as_on_gpu, monkeypatch):
     for name in ("then", "add_done_callback"):      # so that they are restored

@@ -24,6 +24,7 @@ from .work import Threads, Work
 SMALL_AT_ONCE, LARGE_AT_ONCE, HUGE_AT_ONCE = 16, 16, 4
 LARGE_BYTES_MAX = 80 << 20
 TAGS = 2**30 - 1    # of gloo's messages: so many for counted calls, and as many for callbacks
+REGION_BYTES, REGIONS_MAX, WIDE = 1 << 15, 128, -1
 T = TypeVar("T")
 
 
@@ -39,6 +40,14 @@ def _covered_bytes(covered: Sequence[Span]) -> int:
     for low, high in covered:
         size_bytes += high - low
     return size_bytes
+
+
+def _regions(covered: Sequence[Span]) -> set[int]:
+    """Numbers the parts of the memory that these spans touch. WIDE stands for too many."""
+    if _covered_bytes(covered) > REGIONS_MAX * REGION_BYTES:
+        return {WIDE}
+    return {region for low, high in covered
+            for region in range(low // REGION_BYTES, (high - 1) // REGION_BYTES + 1)}
 
 
 class Turn(NamedTuple):
@@ -92,6 +101,8 @@ class Calls:
         self._lock = locks.lock()
         self._begun = self._crossed = 0
         self._open: dict[Work, tuple[list[Span], list[Span]]] = {}
+        # A program may open a call for each of its tensors, so no call may look at all others.
+        self._by_region: dict[int, set[Work]] = {}
 
     def before(self, call: Call) -> list[Work]:
         """Returns the open calls that this one must follow, as they use its memory.
@@ -101,8 +112,12 @@ class Calls:
         if not self._open:
             return []
         reads, writes = spans(call.reads), spans(call.writes)
+        regions = _regions(reads + writes)
         with self._lock:
-            return [work for work, (read, written) in self._open.items()
+            near = self._open if call.fence or WIDE in regions else {
+                work: self._open[work] for region in (*regions, WIDE)
+                for work in self._by_region.get(region, ())}
+            return [work for work, (read, written) in near.items()
                     if call.fence or overlap(written, reads + writes) or overlap(read, writes)]
 
     def begun(self) -> list[tuple[str, Sequence[int], int, bool]]:
@@ -136,7 +151,7 @@ class Calls:
         reads = spans(call.reads)
         writes = reads if call.writes is call.reads else spans(call.writes)
         size_bytes = max(_covered_bytes(reads), _covered_bytes(writes))
-        steps = local_steps.made
+        steps, regions = local_steps.made, _regions(reads if writes is reads else reads + writes)
         if call.vote:
             call.vote.settle = work.settle
 
@@ -162,6 +177,10 @@ class Calls:
                 failure.__cause__ = None if isinstance(error, RuntimeError) else error
             with self._lock:
                 del self._open[work]
+                for region in regions:
+                    self._by_region[region].remove(work)
+                    if not self._by_region[region]:
+                        del self._by_region[region]
             work.finish(failure)
 
         with self._lock:
@@ -170,6 +189,8 @@ class Calls:
                         Between(self._line, number, call.name, self._line.with_lag_s(limit_s)))
             earlier = self.before(call)
             self._open[work] = reads, writes
+            for region in regions:
+                self._by_region.setdefault(region, set()).add(work)
             work.origin = callbacks.Origin(self, number)
             if any(map(is_on_device, [*call.reads[:1], *call.writes[:1]])):
                 streams.enter(work, self)
