@@ -1,7 +1,7 @@
 """Compares an unchanged program under Viaduct with torchrun, and with its port to torchft.
 
 All three train the small GPT over two sites, stay alive and take turns. It needs root, and prints
-a JSON line for loopback and one for an emulated link.
+a JSON line.
 """
 from __future__ import annotations
 
@@ -28,6 +28,7 @@ LAUNCH = ["-m", "torch.distributed.run", "--nproc-per-node=1", "--max-restarts=1
 
 class Job(one_world.Job):
     script, site_ranks, step = HERE / "peers_script.py", 1, 0
+    torchft_script = HERE / "peers_torchft_script.py"
     sites: compare.Sites
 
     def start_viaduct(self, port: int) -> None:
@@ -51,7 +52,7 @@ class Job(one_world.Job):
             self._spawn(site, "env", f"TORCHFT_LIGHTHOUSE=http://{self.sites.address[0]}:{port}",
                         f"RIVALS_SITE={site}", f"BENCH_ASYNC_QUORUM={async_quorum:d}",
                         TORCHFT / "python", *LAUNCH, f"--master-addr={address}",
-                        f"--master-port={port + 100}", HERE / "peers_torchft_script.py")
+                        f"--master-port={port + 100}", self.torchft_script)
 
     def start_torchft_async(self, port: int) -> None:
         self.start_torchft(port, async_quorum=True)
@@ -121,28 +122,18 @@ def measure(sites: compare.Sites, names: list[str], turns: int, steps: int, kill
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("part", nargs="?", choices=["loopback", "link"], help="default: both")
-    parser.add_argument("--turns", type=int, help="default: 30 on loopback, 6 over the link")
-    parser.add_argument("--kills", type=int, default=3, help="of each job, on loopback")
-    parser.add_argument("--mbits", type=float, default=100)
-    parser.add_argument("--rtt-ms", type=float, default=50)
+    parser.add_argument("--turns", type=int, default=30)
+    parser.add_argument("--kills", type=int, default=3, help="of each job")
     parser.add_argument("--peers", nargs="+", choices=["torchrun", "torchft", "torchft_async"],
                         default=["torchrun", "torchft"])
     given = parser.parse_args()
-    if given.turns is not None and given.turns < 2:
+    if given.turns < 2:
         parser.error("quartiles need at least 2 turns")
     subprocess.run(["bash", HERE / "rivals.sh", "--install", "torchft"], check=True)
     os.environ.update(TORCHFT_USE_OTEL="false", OTEL_SDK_DISABLED="true")
     socket.setdefaulttimeout(PATIENCE_S)
-    names = ["viaduct", *given.peers]
-    if given.part != "link":
-        figures = measure(compare.Sites(), names, given.turns or 30, 4, given.kills)
-        print(json.dumps({"bench": "peers_loopback", **figures}), flush=True)
-    if given.part != "loopback":
-        link = compare.FarSites(given.mbits, given.rtt_ms / 2)
-        figures = measure(link, names, given.turns or 6, 3, 0)
-        print(json.dumps({"bench": "peers_link", "mbit_s": given.mbits, "rtt_ms": given.rtt_ms,
-                          **figures}))
+    figures = measure(compare.Sites(), ["viaduct", *given.peers], given.turns, 4, given.kills)
+    print(json.dumps({"bench": "peers_loopback", **figures}))
 
 
 if __name__ == "__main__":

@@ -29,6 +29,7 @@ IMAGES = "/usr/share/datasets/fashion-mnist"
 SIZES = {       # `lr` is where the search begins
     "full": Job(steps=6000, batch=32, context=64, width=128, layers=3, held_back=8192, lr=3e-3),
     "small": Job(steps=4500, batch=16, context=32, width=64, layers=2, held_back=8192, lr=8e-3),
+    "short": Job(steps=3000, batch=8, context=32, width=256, layers=4, held_back=4096, lr=6e-4),
     "trial": Job(steps=60, batch=16, context=32, width=16, layers=1, held_back=256, lr=4e-3)}
 TUNING_SEEDS, UNUSED_SEEDS = (1, 2, 3), (11, 12, 13)
 BATCH_MIN = 4       # a row for each of four sites

@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # Viaduct, torchft, NVIDIA FLARE and hivemind train the same GPT over two sites on this machine. Prints a JSON line for each run, then a table.
-# bench/rivals.sh [--steps N] [--runs N] [--every N] [--link 100Mbit/s,50ms] [SYSTEM...], as root (network namespaces). Installs the others into build/rivals/.
-# --every: each site makes so many steps by itself before the sites exchange what changed. --link: rate and one-way delay between the sites.
+# bench/rivals.sh [--steps N] [--runs N] [SYSTEM...], as root (network namespaces). Installs the others into build/rivals/.
 # With BENCH_RELEASE=FOLDER, the system `release` is the Viaduct that is built there.
 set -eu
 cd "$(dirname "$0")/.."
@@ -18,15 +17,13 @@ install() {   # folder, package, and what it needs besides torch
     echo "$*" >"$venv/ready"
 }
 install torchft torchft==0.2.0 opentelemetry-exporter-otlp-proto-http==1.39.0 opentelemetry-sdk==1.39.0 numpy
-[ "$*" != "--install torchft" ] || exit 0   # for bench/peers.py
+[ "$*" != "--install torchft" ] || exit 0   # for bench/peers.py and bench/slow_links.py
 [[ $* != *torchft* || $* == *hivemind* || $* == *FLARE* ]] || exec python3 bench/rivals/compare.py "$@"
 # With NumPy 2.4, hivemind cannot read what it has compressed, and each site then trains on alone without an error.
 install hivemind hivemind==1.1.12 PyYAML 'numpy<2.4' scipy prefetch_generator msgpack sortedcontainers uvloop grpcio-tools 'protobuf>=5.29.0' configargparse \
     py-multihash cryptography 'pydantic>=2' packaging varint base58 netaddr idna py-cid
 # PyTorch 2.16 has no torch.jit.script any more. hivemind compiles two small functions with it, which give the same without.
 find build/rivals/hivemind/lib -path '*/hivemind/*.py' -exec sed -i '/^@torch\.jit\.script$/d' {} +
-[ "$*" != --install ] || exit 0   # for bench/slow_links.py
-[[ " $* " == *" --every"* ]] ||   # NVIDIA FLARE is not in the comparison of local steps
-    install nvflare nvflare==2.9.0 'cryptography>=45' Flask==3.1.3 Flask-JWT-Extended==4.6.0 Flask-SQLAlchemy==3.1.1 grpcio 'gunicorn>=22' numpy protobuf psutil \
-        PyYAML requests msgpack docker aiohttp pyhocon pydantic safetensors
+install nvflare nvflare==2.9.0 'cryptography>=45' Flask==3.1.3 Flask-JWT-Extended==4.6.0 Flask-SQLAlchemy==3.1.1 grpcio 'gunicorn>=22' numpy protobuf psutil \
+    PyYAML requests msgpack docker aiohttp pyhocon pydantic safetensors
 exec python3 bench/rivals/compare.py "$@"

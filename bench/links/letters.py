@@ -1,17 +1,13 @@
-"""What all systems of bench/slow_links.py train: a GPT that learns a dictionary letter by letter.
+"""What bench/slow_links.py and quality.py train: a GPT that learns a dictionary letter by letter.
 
 With one seed, all have the same first weights, rates, and samples at each site and step.
 """
 from __future__ import annotations
 
 import gzip
-import json
 import math
-import os
 import statistics
-import time
-from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
 from torch import nn
@@ -19,9 +15,6 @@ from torch.nn import functional
 
 SITES, LETTERS, HEADS = 2, 128, 4
 WARMUP_SHARE, LAST_RATE_SHARE = 0.1, 0.1
-CURVE_POINTS = 20
-CURVE_SHARE = 1 / 8     # of the held-back rows, for a point of the curve
-SAMPLE_STRIDE = 101     # of the weights that show how far the sites are apart
 
 
 class Job(NamedTuple):
@@ -92,9 +85,8 @@ class Text:
         return self.training[step * size + site:(step + 1) * size:SITES]
 
     @torch.no_grad()
-    def loss(self, model: GPT, share: float = 1) -> float:
-        parts = self.held_back[:math.ceil(share * len(self.held_back))].split(32)
-        return statistics.mean(float(model(part)) for part in parts)
+    def loss(self, model: GPT) -> float:
+        return statistics.mean(float(model(part)) for part in self.held_back.split(32))
 
 
 def optimizer_of(model: nn.Module, job: Job) -> torch.optim.Optimizer:
@@ -109,62 +101,3 @@ def prepare_step(model: GPT, optimizer: torch.optim.Optimizer, job: Job, step: i
                 LAST_RATE_SHARE + (1 - LAST_RATE_SHARE) * decay)
     for group in optimizer.param_groups:
         group["lr"] = job.lr * share
-
-
-class Site:
-    """One of the two trainers. systems.py sets its variables."""
-
-    def __init__(self) -> None:
-        torch.set_num_threads(1)
-        self.number, self.folder = int(os.environ["RIVALS_SITE"]), Path(os.environ["RIVALS_LOG"])
-        self.job = Job(**json.loads(os.environ["LINKS_JOB"]))
-        self.setting = json.loads(os.environ["LINKS_SETTING"])
-        self.model, self.text = GPT(self.job), Text(self.job)
-        self.optimizer = optimizer_of(self.model, self.job)
-        self._first = self._weights()[::SAMPLE_STRIDE].clone()
-        self._times: list[float] = []
-        self._kept: list[tuple[int, torch.Tensor]] = []
-        self._cpu_s = 0.0
-
-    def _weights(self) -> torch.Tensor:
-        return nn.utils.parameters_to_vector(self.model.parameters()).detach()
-
-    def tell(self, word: str, value: Any = True) -> None:
-        """To the other site and the benchmark, outside of the link."""
-        partial = self.folder / f"partial-{self.number}"
-        partial.write_text(json.dumps(value))
-        partial.replace(self.folder / f"{word}-{self.number}")
-
-    def heard(self, word: str) -> Any:
-        """None: the other site has not told it yet."""
-        path = self.folder / f"{word}-{1 - self.number}"
-        return json.loads(path.read_text()) if path.exists() else None
-
-    def meet(self, word: str) -> None:
-        self.tell(word)
-        while not self.heard(word):
-            time.sleep(0.01)
-
-    def mark(self) -> None:
-        """Before each step, and after the last exchange. Weights are judged when the clock stands.
-        """
-        step, steps = len(self._times), self.job.steps
-        self._times.append(time.monotonic())
-        if step in (0, steps):
-            self._cpu_s = time.thread_time() - self._cpu_s
-        if step and step * CURVE_POINTS // steps > (step - 1) * CURVE_POINTS // steps:
-            self._kept.append((step, self._weights()))
-
-    def finish(self) -> None:
-        """Each site judges half of the curve, and its last weights."""
-        if len(self._times) != self.job.steps + 1:
-            raise RuntimeError("this process has not made all steps, so its times mean nothing")
-        times, curve = [moment - self._times[0] for moment in self._times], []
-        for step, weights in self._kept[self.number:-1:SITES] + self._kept[-1:]:
-            nn.utils.vector_to_parameters(weights, self.model.parameters())
-            curve.append([step, times[step], self.text.loss(self.model, CURVE_SHARE)])
-        self.tell("result", {
-            "loss": self.text.loss(self.model), "seconds": times[-1], "cpu_s": self._cpu_s,
-            "step_s": statistics.median(b - a for a, b in zip(times, times[1:])), "curve": curve,
-            "parameters": len(self._weights()),
-            "moved": (self._weights()[::SAMPLE_STRIDE] - self._first).tolist()})

@@ -3,18 +3,13 @@
 In some of the runs a process is killed. The sites are two network namespaces, joined by a pair of
 devices that count the bytes. Prints a JSON line for each run, then a table.
 
-With --every, the sites exchange what changed only after so many steps. With --link, the link
-between them has a rate and a delay.
-
-compare.py [--steps N] [--runs N] [--every N] [--link 100Mbit/s,50ms] [--kill none,worker,...]
-    [SYSTEM...], as root"""
+compare.py [--steps N] [--runs N] [--kill none,worker,...] [SYSTEM...], as root"""
 
 import argparse
 import contextlib
 import itertools
 import json
 import os
-import re
 import signal
 import statistics
 import subprocess
@@ -115,8 +110,8 @@ class System:
     roles = ("worker", "server", "coordinator")
     absent = ()  # roles that this system does not have
 
-    def __init__(self, sites, log, steps, every=1):
-        self.sites, self.log, self.steps, self.every = sites, Path(log), steps, every
+    def __init__(self, sites, log, steps):
+        self.sites, self.log, self.steps = sites, Path(log), steps
         self.services = []  # (arguments of spawn, process): ours to restart when one dies
         self.restarted = []
 
@@ -144,7 +139,6 @@ class System:
             RIVALS_LOG=str(self.log),
             RIVALS_SITE=str(site),
             RIVALS_STEPS=str(self.steps),
-            RIVALS_EVERY=str(self.every),
             RIVALS_ADDRESS=self.sites.address[site],
             GLOO_SOCKET_IFNAME=self.sites.device,
             PYTHONPATH=str(HERE),
@@ -375,7 +369,6 @@ class Viaduct(System):
     """`viaduct run` at the first site, `viaduct join` at the second."""
 
     name, tree = "Viaduct", ROOT
-    between = {"codec": "int4", "growth": 0}  # with local steps: rounds as long as the others'
 
     def start(self):
         server = f"{self.sites.address[0]}:7000"
@@ -395,8 +388,6 @@ class Viaduct(System):
             "coordinator": {"listen": server, "address": server},
             "export": None,
         }
-        if self.every > 1:
-            job["sync"]["between"].update(mode="local", every=self.every, **self.between)
         (self.log / "job.yaml").write_text(json.dumps(job))
         path = f"{ENVIRONMENTS.parent / 'venv-oracle/bin'}:{os.environ['PATH']}"
         run = self.spawn(
@@ -443,24 +434,6 @@ class Release(Viaduct):
     name, tree = "release", Path(os.environ.get("BENCH_RELEASE", "")).resolve()
 
 
-class ViaductGrowing(Viaduct):
-    """The same with its default: short rounds at the start, which grow with the run."""
-
-    name, between = "Viaduct, growing rounds", {"codec": "int4"}
-
-
-class Alone(System):
-    """Plain training in one process: what the losses of local steps are measured against."""
-
-    name, absent = "one process", System.roles
-
-    def start(self):
-        self.spawn(0, ENVIRONMENTS.parent / "venv-oracle/bin/python", HERE / "train_alone.py")
-
-    def done(self):
-        return (self.log / "weights-0").exists()
-
-
 def told_by_site(log):
     """What each site told, in order."""
     sites = []
@@ -493,56 +466,19 @@ def lost_steps(log, killed):
     return max(0, before - after - 1)
 
 
-def dropped_steps(log, every):
-    """How many finished local steps of a site are in no later weights, summed over the sites."""
-    dropped = 0
-    for told in told_by_site(log):
-        for last, now in zip(told, told[1:]):
-            if now["dropped"]:
-                dropped += now["dropped"]
-            elif now["process"] != last["process"]:
-                # a new process that knows nothing begins at 0; then the last exchange is what stays
-                kept = now["steps"] if 0 < now["steps"] <= last["steps"] else 0
-                dropped += last["steps"] - (kept or last["steps"] // every * every)
-    return dropped
-
-
-def settled(steps, every):
-    """The last exchange in the first two thirds of a run: what a system does only at the start is
-    then over."""
-    return steps * 2 // 3 // every * every
-
-
-def local_pace(log, counts, begin):
-    """Seconds and MB of local steps, with the exchanges. Those of one step: from `begin` on."""
-    sites = told_by_site(log)
-    told = max(sites, key=lambda told: told[-1]["time"])  # by the site that ends last
-    first, last = next(t for t in told if t["steps"] >= begin), told[-1]
-    made = last["steps"] - first["steps"]
-    before = next(crossed for moment, crossed in counts if moment >= first["time"])
-    late = [t for t, s in progress(log) if s >= first["steps"]]
-    return {
-        "step_s": round((last["time"] - first["time"]) / made, 4),
-        "all_s": round(last["time"] - max(t[0]["time"] for t in sites), 1),
-        "mb_a_step": round((counts[-1][1] - before) / made / 1e6, 4),
-        "all_mb": round(counts[-1][1] / 1e6, 1),
-        "longest_pause_s": round(max(b - a for a, b in zip(late, late[1:])), 2),
-    }
-
-
-def once(kind, sites, steps, role, keep, every=1):
+def once(kind, sites, steps, role, keep):
     """One run, with a process of `role` killed in the middle of it."""
     with contextlib.ExitStack() as stack:
         log = Path(keep or stack.enter_context(tempfile.TemporaryDirectory(prefix="rivals-")))
         log = log.resolve()  # the processes start in other folders
         log.mkdir(parents=True, exist_ok=True)
-        system = kind(stack.enter_context(sites), log, steps, every)
+        system = kind(stack.enter_context(sites), log, steps)
         stack.callback(system.stop)
-        began, killed, bytes_at, counts = time.time(), None, {}, []
+        began, killed, bytes_at = time.time(), None, {}
         system.start()
         last = (began, -1)
-        strike = steps // 3 if every == 1 else settled(steps, every) + every // 2
-        warm = None if every == 1 else 0  # one site can begin alone, which is another job
+        strike = steps // 3
+        warm = None  # one site can begin alone, which is another job
         while not system.done() and time.time() - max(last[0], began) < (
             STUCK_S if last[1] >= 0 else START_S
         ):
@@ -550,7 +486,6 @@ def once(kind, sites, steps, role, keep, every=1):
             if rows and rows[-1] != last:
                 last = rows[-1]
                 bytes_at[last[1]] = system.sites.crossed()
-                counts.append((time.time(), bytes_at[last[1]]))
             if warm is None and len(told_by_site(log)) == 2:
                 warm = max(last[1], 0) + WARM
             if role and not killed and warm is not None and last[1] >= max(strike, warm):
@@ -576,9 +511,7 @@ def once(kind, sites, steps, role, keep, every=1):
             "run_s": round(time.time() - began, 1),
             "load": round(os.getloadavg()[0], 1),
         }
-        if every > 1 and not killed and system.done():
-            result.update(local_pace(log, counts, settled(steps, every)))
-        elif every == 1 and len(steady) > 2:
+        if len(steady) > 2:
             usual = statistics.median(
                 (b[0] - a[0]) / (b[1] - a[1]) for a, b in zip(steady, steady[1:])
             )
@@ -591,9 +524,7 @@ def once(kind, sites, steps, role, keep, every=1):
             after = [t for t, _ in rows if t >= killed]
             pauses = [b - a for a, b in zip([killed, *after], after)]
             result["pause_s"] = round(max(pauses), 2) if pauses else None
-            result["lost_steps"] = (
-                lost_steps(log, killed) if every == 1 else dropped_steps(log, every)
-            )
+            result["lost_steps"] = lost_steps(log, killed)
             result["restarted_by_us"] = system.restarted
         losses = [float(file.read_text()) for file in log.glob("loss-*")]
         result["loss"] = round(statistics.mean(losses), 4) if losses else None
@@ -616,19 +547,14 @@ def verdict(undisturbed, disturbed):
     return "equal" if got == want else "differ"
 
 
-def table(results, kinds, roles, apart):
-    """One row a system; what happened, in its own numbers. apart: with local steps."""
+def table(results, kinds, roles):
+    """One row a system; what happened, in its own numbers."""
 
     def median(rows, key):
         values = [r[key] for r in rows if r.get(key) is not None]
         return statistics.median(values) if values else None
 
     columns = {"mb_a_step": "MB between the sites a step", "step_s": "seconds a step"}
-    if apart:
-        columns = {"loss": "loss of held-back text", **columns}
-        columns["longest_pause_s"] = "longest pause, seconds"
-        columns["all_mb"] = "MB in all, with the start"
-        columns["all_s"] = "seconds in all"
     head = [
         "",
         *columns.values(),
@@ -649,7 +575,7 @@ def table(results, kinds, roles, apart):
         for role in roles:
             hit = [r for r in rows if r["killed"] == role]
             if role in kind.absent:
-                cells.append("has none" if kind is not Alone else "–")
+                cells.append("has none")
             elif not hit:
                 cells.append("not run")
             elif not all(r["finished"] for r in hit):
@@ -657,24 +583,14 @@ def table(results, kinds, roles, apart):
             else:
                 lost = max(r["lost_steps"] for r in hit)
                 cells.append(f"{median(hit, 'pause_s'):.1f}")
-                cells[-1] += f", {lost} steps {'lost' if apart else 'again'}" * (lost > 0)
-                cells[-1] += f", loss {median(hit, 'loss'):.3g}" * apart
+                cells[-1] += f", {lost} steps again" * (lost > 0)
         disturbed = [r for r in rows if r["killed"] and r["finished"]]
-        cells.append(verdict(calm, disturbed) if kind is not Alone else "–")
+        cells.append(verdict(calm, disturbed))
         print("|", " | ".join(cells), "|")
 
 
 KINDS = (Viaduct, Torchft, TorchftOne, Hivemind, Flare)
 KINDS += (Release,) if "BENCH_RELEASE" in os.environ else ()
-APART = (Viaduct, ViaductGrowing, Torchft, TorchftOne, Hivemind, Alone)  # with local steps
-
-
-def rate_and_delay(text):
-    """As `viaduct plan --link` takes them."""
-    found = re.fullmatch(r"([\d.]+)Mbit/s,([\d.]+)ms", text)
-    if not found:
-        raise argparse.ArgumentTypeError(f"{text} is not like 100Mbit/s,50ms")
-    return tuple(map(float, found.groups()))
 
 
 def main():
@@ -682,19 +598,12 @@ def main():
     parser.add_argument("--steps", type=int, default=60)
     parser.add_argument("--runs", type=int, default=1)
     parser.add_argument("--keep", help="folder for the logs")
-    parser.add_argument(
-        "--every", type=int, default=1, help="local steps of a site before each exchange"
-    )
-    parser.add_argument(
-        "--link", type=rate_and_delay, help="rate and one-way delay, such as 100Mbit/s,50ms"
-    )
     parser.add_argument("--kill", help="which runs, by what is killed: none,worker,...")
-    names = dict.fromkeys(k.name for k in KINDS + APART)
+    names = dict.fromkeys(k.name for k in KINDS)
     parser.add_argument("systems", nargs="*", help=", ".join(names))
     args = parser.parse_args()
-    apart = args.every > 1
-    kinds = [k for k in (APART if apart else KINDS) if not args.systems or k.name in args.systems]
-    roles = [r for r in System.roles if not apart or r != "server"]
+    kinds = [k for k in KINDS if not args.systems or k.name in args.systems]
+    roles = System.roles
     results = []
     for run in range(args.runs):
         for role in args.kill.split(",") if args.kill else ["none", *roles]:
@@ -703,10 +612,9 @@ def main():
                 if role in kind.absent:
                     continue
                 keep = args.keep and Path(args.keep, f"{kind.name.replace(' ', '-')}-{role}-{run}")
-                sites = FarSites(*args.link) if args.link else Sites()
-                results.append(once(kind, sites, args.steps, role, keep, args.every))
+                results.append(once(kind, Sites(), args.steps, role, keep))
                 print(json.dumps(results[-1]), flush=True)
-    table(results, kinds, roles, apart)
+    table(results, kinds, roles)
 
 
 if __name__ == "__main__":

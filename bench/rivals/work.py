@@ -17,7 +17,6 @@ BATCH = 16  # samples of one step, over both sites
 SITES = 2
 STEPS = int(os.environ.get("RIVALS_STEPS", 60))
 SITE = int(os.environ.get("RIVALS_SITE", 0))
-EVERY = int(os.environ.get("RIVALS_EVERY", 1))  # steps that a site makes before each exchange
 HELD_BACK, JUDGED = 0.05, 256  # share of the text; windows of it that the final weights are given
 
 
@@ -81,12 +80,11 @@ def loss_of(model, x, y):
     return F.cross_entropy(model(x).flatten(0, 1), y.flatten())
 
 
-def tell(steps, loss=None, dropped=0):
-    """This site has weights that `steps` steps made. dropped: steps of its own that are not in
-    them, because they were replaced by the weights of the other site."""
+def tell(steps, loss=None):
+    """This site has weights that `steps` steps made."""
     told = {"time": time.time(), "steps": steps, "loss": loss, "process": os.getpid()}
     with open(Path(os.environ["RIVALS_LOG"], f"steps-{SITE}.jsonl"), "a") as file:
-        file.write(json.dumps(dict(told, dropped=dropped)) + "\n")
+        file.write(json.dumps(told) + "\n")
 
 
 @torch.no_grad()
