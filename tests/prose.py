@@ -38,7 +38,8 @@ NOT_IN_MANUAL = {
     r"visitors?|visiting sites?": "joined site",
     r"replicas? of (a|the|each) checkpoint|checkpoint('s)? replicas?": "copy",
 }
-MANUAL = r"README\.md|docs/(README|concepts|limits|guide/.*|manual/(?!commands|spec|metrics).*)\.md"
+MANUAL = (r"README\.md|docs/(README|concepts|limits|guide/.*|manual/(?!commands|spec|metrics).*)\.md"
+          r"|jobs/examples/([^/]*|chat/README|images/README)\.md")
 
 
 def plain(text):

@@ -22,7 +22,7 @@ mkdir -p "$folder"
 cp -r "jobs/examples/$walk/." "$folder"
 
 # shellcheck disable=SC2016
-sed -n '/^```sh$/,/^```$/{/^```/!p}' "docs/manual/walk-$walk.md" |
+sed -n '/^```sh$/,/^```$/{/^```/!p}' "jobs/examples/$walk/README.md" |
     sed "s/127.0.0.1:8000/${ADDRESS:-127.0.0.1:8000}/" >"$folder/commands.sh"
 cd "$folder"
 # After an error, the server and the clients must end too.

@@ -21,6 +21,8 @@ from harness import FULL, PROGRAM, ROOT, finish, paced, skip, test, viaduct, wor
 
 BIN = str(Path(PROGRAM).parent)
 PAGES = sorted((ROOT / "docs/manual").glob("*.md"))
+WALKS = [ROOT / "jobs/examples" / name
+         for name in ("first-port.md", "slurm-and-kubernetes.md", "chat/README.md", "images/README.md")]
 # tests/packaging/test_install.py follows guide/install.md and first-port.md, from a wheel.
 RUNNABLE = ["built-in-models", "lanes-operation"]
 WAIT_S = 240
@@ -100,7 +102,7 @@ def anchors(page):
 
 def manual_is_right():
     broken = []
-    for p in [*ROOT.glob("*.md"), *(ROOT / "docs").glob("*.md"), *PAGES]:
+    for p in [*ROOT.glob("*.md"), *(ROOT / "docs").glob("*.md"), *PAGES, *WALKS]:
         for target, anchor in re.findall(r"\]\(([^)#:]*)(?:#([^)]*))?\)", p.read_text()):
             page = p.parent / target if target else p
             if not page.exists() or anchor and anchor not in anchors(page):
@@ -131,7 +133,7 @@ def pictures_are_text():
 def commands_exist():
     """Each `viaduct VERB ... --option` of README and manual: the verb is there, and has the option."""
     helps, wrong, seen = {}, [], 0
-    for p in [ROOT / "README.md", ROOT / "CHANGELOG.md", ROOT / "docs/limits.md", *PAGES]:
+    for p in [ROOT / "README.md", ROOT / "CHANGELOG.md", ROOT / "docs/limits.md", *PAGES, *WALKS]:
         for verb, rest in re.findall(r"viaduct ([a-z]+)((?: +(?!#|&|\|)[^\s`)]+)*)", p.read_text()):
             if verb in ("ckpt", "models", "bench"):       # the options are in the help of the subcommand
                 verb += re.match(r"( [a-z]+)?", rest)[0]
@@ -193,10 +195,10 @@ def specs_are_valid(work):
     (work / "train.sh").write_text("#!/bin/sh\n")
     (work / "train.sh").chmod(0o755)
     of_script = f"viaduct: v1\nname: chat\nparallel: script\nworker: {{program: {json.dumps(str(work / 'train.py'))}}}\n"
-    for page in [ROOT / "README.md", *(p for p in PAGES if p.name != "spec.md")]:
+    for page in [ROOT / "README.md", *WALKS, *(p for p in PAGES if p.name != "spec.md")]:
         for fragment in fragments(page):
             text, own = as_spec(fragment, base)
-            if page.name in ("language-models.md", "shrink.md", "residency.md", "late-sites.md", "faults.md"):       # no built-in model has these keys
+            if page.name in ("language-models.md", "shrink.md", "data.md", "own-loop-failures.md"):       # no built-in model has these keys
                 text = of_script + "".join(own.values())
             if page.name in ("program.md", "model.md", "contract.md") or "connections: " in fragment or "for_export.py" in fragment or "via: ssh" in fragment:
                 text = of_script.replace("parallel: script", "parallel: torchrun") + "".join({"checkpoint": "checkpoint: {folder: out}\n", **own}.values())

@@ -1,4 +1,4 @@
-"""The commands of docs/manual/slurm-and-kubernetes.md, on hosts that are network namespaces.
+"""The commands of jobs/examples/slurm-and-kubernetes.md, on hosts that are network namespaces.
 
 Slurm, the API server and the Job controller are real. The pods' commands are local processes, so
 nothing is installed and no image is built. `scp` copies between two folders.
@@ -15,7 +15,7 @@ import slurm_cluster
 from cloud import kubelet_rig, pod_rig
 from safetensors.numpy import load_file
 
-PAGE = (harness.ROOT / "docs/manual/slurm-and-kubernetes.md").read_text()
+PAGE = (harness.ROOT / "jobs/examples/slurm-and-kubernetes.md").read_text()
 STEPS = 300
 PATIENCE_S = 600
 # Each rank logs its samples. The run must not end before both sites have been away, so until then

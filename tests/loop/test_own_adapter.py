@@ -1,4 +1,4 @@
-"""The adapter of docs/manual/adapters.md, as printed there, against plain Ignite."""
+"""The adapter of docs/manual/frameworks.md, as printed there, against plain Ignite."""
 import importlib
 import re
 import shutil
@@ -17,7 +17,7 @@ KILLS = ("b:ITERATION_COMPLETED:6", "a:EPOCH_COMPLETED:8")
 def trained(folder, root, *kills):
     spec = own_runs.write_spec(folder, folder / "ignite_job.py", *kills)
     shutil.copy(own_runs.HERE / "ignite_job.py", folder)
-    page = (root / "docs/manual/adapters.md").read_text()
+    page = (root / "docs/manual/frameworks.md").read_text().split("## Write an adapter")[1]
     (folder / "ignite_adapter.py").write_text(re.search(r"```python\n(.*?)```", page, re.S)[1])
     report = own_runs.completed(spec)
     assert all((folder / kill).exists() for kill in kills)

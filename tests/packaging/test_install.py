@@ -218,7 +218,7 @@ def follow(name, venv, folder):
 def test_the_first_pages_of_the_manual_run_from_the_wheel(workspace, venv):
     assert "rank 1 of 2" in follow("guide/install.md", venv, workspace / "unchanged")
     with forking(venv):     # a rehearsal would import PyTorch a dozen times
-        printed = follow("manual/first-port.md", venv, workspace / "ported")
+        printed = follow("../jobs/examples/first-port.md", venv, workspace / "ported")
     assert re.search("^same", printed, re.M), printed
 
 

@@ -16,7 +16,7 @@ def test_the_commands_of_the_page_are_valid(walk, root, program, workspace, tool
     for name in "VIADUCT_LLAMA_CPP", "PYTHONPATH":
         monkeypatch.setenv(name, str(root / "build/compress/converter"))
     monkeypatch.chdir(shutil.copytree(root / "jobs/examples" / walk, workspace / walk))
-    page = (root / f"docs/manual/walk-{walk}.md").read_text()
+    page = (root / f"jobs/examples/{walk}/README.md").read_text()
     commands = "".join(re.findall(r"^```sh\n(.*?)^```$", page, re.DOTALL | re.MULTILINE))
     for script in re.findall(r"^python3 (\S+\.py)", commands, re.MULTILINE):
         assert (workspace / walk / script).exists()

@@ -15,14 +15,14 @@ PATIENCE_S = 240
 
 
 def blocks(page, language):
-    text = (harness.ROOT / "docs/manual" / page).read_text()
+    text = (harness.ROOT / page).read_text()
     return re.findall(rf"^```{language}\n(.*?)^```$", text, re.S | re.M)
 
 
 def script_that_waits(hold):
     """The script of the first run, which stays at HELD_STEP while that file exists."""
     loop = "    for x, y in loader:\n"
-    before, after = blocks("first-port.md", "python")[0].split(loop)
+    before, after = blocks("jobs/examples/first-port.md", "python")[0].split(loop)
     return (f"import os, time\n{before}{loop}"
             f"        while run.step == {HELD_STEP} and os.path.exists({str(hold)!r}):\n"
             f"            time.sleep(0.05)\n{after}")
@@ -91,7 +91,7 @@ class Machines:
 
 def test_the_run_continues_after_the_loss_of_every_disk(workspace, s3, forked, monkeypatch):
     monkeypatch.setenv("VIADUCT_SPARE", "off")
-    init, keep, start, joins, prove, recover = blocks("disaster-recovery.md", "sh")
+    init, keep, start, joins, prove, recover = blocks("docs/manual/disaster-recovery.md", "sh")
     bucket, hold = s3.address(), workspace / "hold"
     machines = Machines(workspace, bucket)
     hold.touch()

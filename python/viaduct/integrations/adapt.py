@@ -41,7 +41,7 @@ def refuse_sources() -> None:
         raise SourceError("data.sources needs a loop of your own with run.sources(...), the "
                           "Trainer of transformers, or Accelerate. This framework opens its data "
                           "at every site, and may keep samples in its state. See "
-                          "docs/manual/residency.md.")
+                          "docs/manual/data.md.")
 
 
 def name_torchrun(why: BaseException) -> None:

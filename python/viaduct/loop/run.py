@@ -392,7 +392,7 @@ class Run:
     def _check_sources(self) -> None:
         if self._settings.sources and self._mixture is None:
             raise SourceError("the spec has data.sources, but the script has not called "
-                              "run.sources(...) before its loop. See docs/manual/residency.md.")
+                              "run.sources(...) before its loop. See docs/manual/data.md.")
         if self._egress:
             self._egress.check_state(self.state)
 

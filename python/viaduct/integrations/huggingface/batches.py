@@ -123,7 +123,7 @@ class Training(Prepared):
             return
         if self._world.has_sources:
             raise SourceError("the spec has data.sources, so the training set must be "
-                              "viaduct.Sources(...). See docs/manual/residency.md.")
+                              "viaduct.Sources(...). See docs/manual/data.md.")
         if self.order is None:
             if self.rank_batch_size and not is_read_by_shards(data):
                 kind = _SizedDealt if hasattr(data, "__len__") else _Dealt

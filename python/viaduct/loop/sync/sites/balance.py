@@ -78,7 +78,7 @@ class Balance:
             f"site {wait.site} has waited for site {wait.awaited} during {100 * wait.share:.0f} % "
             f"of the last {minutes:.0f} minutes. "
             + (advice or "Viaduct cannot name a batch per site for this script.")
-            + " See docs/manual/schedules.md"))
+            + " See docs/manual/own-loop-slow-links.md"))
 
     def _allowed(self) -> list[str]:
         """What may differ between the sites of this run."""
