@@ -128,8 +128,6 @@ nav:
   - "Appendix: runs with lanes":
       - manual/built-in-models.md
       - manual/own-trainer.md
-      - manual/lanes-gpus.md
-      - manual/lanes-operation.md
   - Design and contributing:
       - Architecture: architecture.md
       - Design pages: design/README.md

@@ -24,7 +24,10 @@ PAGES = sorted((ROOT / "docs/manual").glob("*.md"))
 WALKS = [ROOT / "jobs/examples" / name
          for name in ("first-port.md", "slurm-and-kubernetes.md", "chat/README.md", "images/README.md")]
 # tests/packaging/test_install.py follows guide/install.md and first-port.md, from a wheel.
-RUNNABLE = ["built-in-models", "lanes-operation"]
+# The two halves of this page need nothing from each other, so they run at the same time.
+RUNNABLE = dict(zip(("training", "operation"),
+                    (ROOT / "docs/manual/built-in-models.md").read_text().split("\n## Failures\n"),
+                    strict=True))
 WAIT_S = 240
 
 
@@ -55,9 +58,9 @@ def environment(**more):
     return {**os.environ, "PATH": f"{BIN}:{os.environ['PATH']}", **more}
 
 
-def sh_blocks(page):
+def sh_blocks(text):
     """What a page says runs as written, and what it shows as commands (indented)."""
-    return "".join(re.findall(r"^```sh\n(.*?)^```$", page.read_text(), re.S | re.M))
+    return "".join(re.findall(r"^```sh\n(.*?)^```$", text, re.S | re.M))
 
 
 class Page(threading.Thread):
@@ -69,7 +72,7 @@ class Page(threading.Thread):
         self.folder.mkdir()
 
     def run(self):
-        text = ("" if FULL else NARROW) + sh_blocks(ROOT / "docs/manual" / f"{self.name}.md")
+        text = ("" if FULL else NARROW) + sh_blocks(RUNNABLE[self.name])
         p = subprocess.Popen(["bash", "-e", "-c", text], cwd=self.folder, env=environment(), stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
                              errors="replace", start_new_session=True)
         try:
@@ -87,11 +90,11 @@ def pages_run(work):
     for page in runs:
         page.join()
     for page in runs:
-        test(f"the commands of {page.name}.md run as written", page.ok, page.output)
+        test(f"the commands for {page.name} in built-in-models.md run as written", page.ok, page.output)
     first = {p.name: p for p in runs}
-    test("... and the built-in model leaves all its files", all((first["built-in-models"].folder / "runs/pair" / f).exists() for f in (
+    test("... and the built-in model leaves all its files", all((first["training"].folder / "runs/pair" / f).exists() for f in (
         "report.html", "report.json", "metrics.jsonl", "tb", "events.jsonl", "log", "ckpt", "export/float/model.onnx", "spec.yaml", "plan.json")))
-    test("... and the killed rank stands in the report", '"cause": "killed by signal 9"' in first["lanes-operation"].output, first["lanes-operation"].output)
+    test("... and the killed rank stands in the report", '"cause": "killed by signal 9"' in first["operation"].output, first["operation"].output)
 
 
 # ---- words of the manual ----
