@@ -68,7 +68,7 @@ nav:
       - guide/slow-links.md
       - guide/operate.md
       - guide/model.md
-  - More on unchanged programs:
+  - Further tasks:
       - manual/init.md
       - manual/containers.md
       - manual/folder.md
@@ -83,7 +83,6 @@ nav:
       - manual/lending.md
       - manual/apply.md
       - manual/housekeeping.md
-  - Services:
       - manual/install.md
       - manual/service.md
       - manual/kubernetes.md
@@ -91,18 +90,13 @@ nav:
       - manual/backups.md
       - manual/disaster-recovery.md
       - manual/takeover.md
-  - Serving:
       - manual/prune-and-quantize.md
       - manual/shrink.md
       - manual/language-models.md
       - manual/serving.md
       - manual/model-server.md
       - manual/deploy.md
-  - Security:
       - manual/access.md
-      - manual/secrets.md
-      - manual/encryption.md
-      - manual/audit.md
   - Own loops:
       - manual/pytorch.md
       - manual/frameworks.md

@@ -63,7 +63,7 @@ def test_the_weights_are_the_same_and_in_no_file(made):
 
 
 def test_the_manuals_lines_and_h5py_open_a_checkpoint(made, root, tmp_path):
-    page = (root / "docs/manual/encryption.md").read_text()
+    page = (root / "docs/manual/access.md").read_text()
     lines = re.search(r"```\w*\n(cp model.h5.*?)```", page, re.DOTALL)[1]
     subprocess.run(["sh", "-ec", lines], cwd=made.run / LAST, check=True,
                    env=harness.environment(KEY=str(made.key), OUT=str(tmp_path)))
