@@ -88,8 +88,6 @@ nav:
       - manual/kubernetes.md
       - manual/monitoring.md
       - manual/backups.md
-      - manual/disaster-recovery.md
-      - manual/takeover.md
       - manual/prune-and-quantize.md
       - manual/shrink.md
       - manual/language-models.md

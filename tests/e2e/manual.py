@@ -21,8 +21,8 @@ from harness import FULL, PROGRAM, ROOT, finish, paced, skip, test, viaduct, wor
 
 BIN = str(Path(PROGRAM).parent)
 PAGES = sorted((ROOT / "docs/manual").glob("*.md"))
-WALKS = [ROOT / "jobs/examples" / name
-         for name in ("first-port.md", "slurm-and-kubernetes.md", "chat/README.md", "images/README.md")]
+EXAMPLES = ROOT / "jobs/examples"
+WALKS = [*sorted(EXAMPLES.glob("*.md")), EXAMPLES / "chat/README.md", EXAMPLES / "images/README.md"]
 # tests/packaging/test_install.py follows guide/install.md and first-port.md, from a wheel.
 # The two halves of this page need nothing from each other, so they run at the same time.
 RUNNABLE = dict(zip(("training", "operation"),

@@ -1,4 +1,4 @@
-"""The commands of docs/manual/disaster-recovery.md, with a real S3 server and a power cut."""
+"""The commands of jobs/examples/disaster-recovery.md, with a real S3 server and a power cut."""
 import contextlib
 import os
 import re
@@ -91,7 +91,7 @@ class Machines:
 
 def test_the_run_continues_after_the_loss_of_every_disk(workspace, s3, forked, monkeypatch):
     monkeypatch.setenv("VIADUCT_SPARE", "off")
-    init, keep, start, joins, prove, recover = blocks("docs/manual/disaster-recovery.md", "sh")
+    init, keep, start, joins, prove, recover = blocks("jobs/examples/disaster-recovery.md", "sh")
     bucket, hold = s3.address(), workspace / "hold"
     machines = Machines(workspace, bucket)
     hold.touch()
