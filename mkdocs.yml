@@ -92,8 +92,6 @@ nav:
       - manual/shrink.md
       - manual/language-models.md
       - manual/serving.md
-      - manual/model-server.md
-      - manual/deploy.md
       - manual/access.md
   - Own loops:
       - manual/pytorch.md

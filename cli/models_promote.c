@@ -240,7 +240,7 @@ static int promote(const struct models_command *c, struct promotion *p, bool as_
         return err_set(err, ERR_NOT_FOUND,
                        "no server of model '%.70s' is running; start one with `viaduct models "
                        "serve %.70s%s`, or use `promote`. `rollout` does not control pods: "
-                       "for Kubernetes, see \"A new version\" in docs/manual/deploy.md",
+                       "for Kubernetes, see \"A new version\" in docs/manual/serving.md",
                        p->move.model, p->move.model, REGISTRY_OPTION(c->root));
     models_repeat_warning(c->r, p->move.model, p->move.version);
     TRY(check(c, p, &is_new, err));

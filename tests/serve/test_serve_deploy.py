@@ -159,7 +159,7 @@ def test_the_manual_takes_a_new_version_to_the_pods_and_back(top, kubectl, works
     for i in 1, 2:
         models.register(exported(workspace / str(i), "gguf", {"model.gguf": b"GGUF%d" % i},
                                  serve=SERVE))
-    (patch,) = (shlex.split(line)[1:] for line in (root / "docs/manual/deploy.md").open()
+    (patch,) = (shlex.split(line)[1:] for line in (root / "docs/manual/serving.md").open()
                 if line.startswith("    kubectl patch"))
 
     def deployed():
