@@ -89,8 +89,6 @@ nav:
       - manual/monitoring.md
       - manual/backups.md
       - manual/prune-and-quantize.md
-      - manual/shrink.md
-      - manual/language-models.md
       - manual/serving.md
       - manual/access.md
   - Own loops:

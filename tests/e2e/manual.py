@@ -201,7 +201,7 @@ def specs_are_valid(work):
     for page in [ROOT / "README.md", *WALKS, *(p for p in PAGES if p.name != "spec.md")]:
         for fragment in fragments(page):
             text, own = as_spec(fragment, base)
-            if page.name in ("language-models.md", "shrink.md", "data.md", "own-loop-failures.md"):       # no built-in model has these keys
+            if page.name in ("prune-and-quantize.md", "data.md", "own-loop-failures.md"):       # no built-in model has these keys
                 text = of_script + "".join(own.values())
             if page.name in ("program.md", "model.md", "contract.md") or "connections: " in fragment or "for_export.py" in fragment or "via: ssh" in fragment:
                 text = of_script.replace("parallel: script", "parallel: torchrun") + "".join({"checkpoint": "checkpoint: {folder: out}\n", **own}.values())
