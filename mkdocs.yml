@@ -77,7 +77,6 @@ nav:
       - manual/joined-sites.md
       - manual/clusters.md
       - manual/login-node.md
-      - manual/mpirun.md
       - manual/preemption.md
       - manual/link-tuning.md
       - manual/lending.md
@@ -85,7 +84,6 @@ nav:
       - manual/housekeeping.md
       - manual/install.md
       - manual/service.md
-      - manual/kubernetes.md
       - manual/monitoring.md
       - manual/backups.md
       - manual/prune-and-quantize.md

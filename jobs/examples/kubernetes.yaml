@@ -1,5 +1,5 @@
 # This machine and two pods train together: viaduct run jobs/examples/kubernetes.yaml
-# The run submits the pods with kubectl, and deletes them at its end. docs/manual/kubernetes.md has the image and the volume.
+# The run submits the pods with kubectl, and deletes them at its end. docs/manual/containers.md has the image and the volume.
 viaduct: v1
 name: pods
 model: {family: cnn, classes: 10, input: [1, 28, 28]}

@@ -1,5 +1,5 @@
 # A rented machine joins a run as a site with `via: join` and `token: reusable`. After a preemption,
-# the next machine joins with the same token and an empty disk. See docs/manual/kubernetes.md.
+# the next machine joins with the same token and an empty disk. See docs/manual/containers.md.
 # A stop also deletes the disk, with its checkpoints. So give a run with a hub `checkpoint.to`.
 #   export JOIN_TOKEN="$(cat runs/first/state/tokens/cloud.token)"
 #   sky jobs launch task.yaml --secret JOIN_TOKEN
