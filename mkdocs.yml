@@ -72,7 +72,6 @@ nav:
       - manual/init.md
       - manual/containers.md
       - manual/folder.md
-      - manual/output.md
       - manual/ssh.md
       - manual/joined-sites.md
       - manual/clusters.md
@@ -84,7 +83,6 @@ nav:
       - manual/housekeeping.md
       - manual/install.md
       - manual/service.md
-      - manual/monitoring.md
       - manual/backups.md
       - manual/prune-and-quantize.md
       - manual/serving.md
