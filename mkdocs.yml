@@ -80,7 +80,6 @@ nav:
       - manual/link-tuning.md
       - manual/lending.md
       - manual/apply.md
-      - manual/housekeeping.md
       - manual/install.md
       - manual/service.md
       - manual/backups.md
