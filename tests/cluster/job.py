@@ -1,4 +1,4 @@
-"""An unchanged program on the test cluster, run as docs/manual/login-node.md describes."""
+"""An unchanged program on the test cluster, run as jobs/examples/login-node.md describes."""
 import json
 import os
 import shutil

@@ -1,4 +1,4 @@
-"""The cloud machine of docs/manual/login-node.md, tried as a reader would: its commands are taken from its text and typed on a login node, in front of a real Slurm with two nodes, and on
+"""The cloud machine of jobs/examples/login-node.md, tried as a reader would: its commands are taken from its text and typed on a login node, in front of a real Slurm with two nodes, and on
 a cloud machine that reaches nothing but the login node. Each is a host with a network of its own. What the page says that they print is compared. Prints TAP.
 
 A built-in model stands in for the page's program, which tests/cluster runs with the same commands.
@@ -16,7 +16,7 @@ from harness import (PROGRAM, ROOT, below, complete, cut, events, finish, hurry,
                      step_of, test, wait_for)
 from net import Switch, inside, reason_not
 
-PAGE = ROOT / "docs/manual/login-node.md"
+PAGE = ROOT / "jobs/examples/login-node.md"
 STAYS = ("viaduct relay", "viaduct join")       # commands that a reader leaves running
 SLOW = "worker-reduce:slow:1000"                # the run must last until the page is read
 # The page's scp names a machine that only the page knows; here both machines share a file system.
