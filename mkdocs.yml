@@ -76,7 +76,6 @@ nav:
       - manual/clusters.md
       - manual/preemption.md
       - manual/link-tuning.md
-      - manual/lending.md
       - manual/apply.md
       - manual/install.md
       - manual/service.md
