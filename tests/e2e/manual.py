@@ -21,8 +21,13 @@ from harness import FULL, PROGRAM, ROOT, finish, paced, skip, test, viaduct, wor
 
 BIN = str(Path(PROGRAM).parent)
 PAGES = sorted((ROOT / "docs/manual").glob("*.md"))
+EXAMPLES = ROOT / "jobs/examples"
+WALKS = [*sorted(EXAMPLES.glob("*.md")), EXAMPLES / "chat/README.md", EXAMPLES / "images/README.md"]
 # tests/packaging/test_install.py follows guide/install.md and first-port.md, from a wheel.
-RUNNABLE = ["built-in-models", "lanes-operation"]
+# The two halves of this page need nothing from each other, so they run at the same time.
+RUNNABLE = dict(zip(("training", "operation"),
+                    (ROOT / "docs/manual/built-in-models.md").read_text().split("\n## Failures\n"),
+                    strict=True))
 WAIT_S = 240
 
 
@@ -53,9 +58,9 @@ def environment(**more):
     return {**os.environ, "PATH": f"{BIN}:{os.environ['PATH']}", **more}
 
 
-def sh_blocks(page):
+def sh_blocks(text):
     """What a page says runs as written, and what it shows as commands (indented)."""
-    return "".join(re.findall(r"^```sh\n(.*?)^```$", page.read_text(), re.S | re.M))
+    return "".join(re.findall(r"^```sh\n(.*?)^```$", text, re.S | re.M))
 
 
 class Page(threading.Thread):
@@ -67,7 +72,7 @@ class Page(threading.Thread):
         self.folder.mkdir()
 
     def run(self):
-        text = ("" if FULL else NARROW) + sh_blocks(ROOT / "docs/manual" / f"{self.name}.md")
+        text = ("" if FULL else NARROW) + sh_blocks(RUNNABLE[self.name])
         p = subprocess.Popen(["bash", "-e", "-c", text], cwd=self.folder, env=environment(), stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
                              errors="replace", start_new_session=True)
         try:
@@ -85,11 +90,11 @@ def pages_run(work):
     for page in runs:
         page.join()
     for page in runs:
-        test(f"the commands of {page.name}.md run as written", page.ok, page.output)
+        test(f"the commands for {page.name} in built-in-models.md run as written", page.ok, page.output)
     first = {p.name: p for p in runs}
-    test("... and the built-in model leaves all its files", all((first["built-in-models"].folder / "runs/pair" / f).exists() for f in (
+    test("... and the built-in model leaves all its files", all((first["training"].folder / "runs/pair" / f).exists() for f in (
         "report.html", "report.json", "metrics.jsonl", "tb", "events.jsonl", "log", "ckpt", "export/float/model.onnx", "spec.yaml", "plan.json")))
-    test("... and the killed rank stands in the report", '"cause": "killed by signal 9"' in first["lanes-operation"].output, first["lanes-operation"].output)
+    test("... and the killed rank stands in the report", '"cause": "killed by signal 9"' in first["operation"].output, first["operation"].output)
 
 
 # ---- words of the manual ----
@@ -100,7 +105,7 @@ def anchors(page):
 
 def manual_is_right():
     broken = []
-    for p in [*ROOT.glob("*.md"), *(ROOT / "docs").glob("*.md"), *PAGES]:
+    for p in [*ROOT.glob("*.md"), *(ROOT / "docs").glob("*.md"), *PAGES, *WALKS]:
         for target, anchor in re.findall(r"\]\(([^)#:]*)(?:#([^)]*))?\)", p.read_text()):
             page = p.parent / target if target else p
             if not page.exists() or anchor and anchor not in anchors(page):
@@ -131,7 +136,7 @@ def pictures_are_text():
 def commands_exist():
     """Each `viaduct VERB ... --option` of README and manual: the verb is there, and has the option."""
     helps, wrong, seen = {}, [], 0
-    for p in [ROOT / "README.md", ROOT / "CHANGELOG.md", ROOT / "docs/limits.md", *PAGES]:
+    for p in [ROOT / "README.md", ROOT / "CHANGELOG.md", ROOT / "docs/limits.md", *PAGES, *WALKS]:
         for verb, rest in re.findall(r"viaduct ([a-z]+)((?: +(?!#|&|\|)[^\s`)]+)*)", p.read_text()):
             if verb in ("ckpt", "models", "bench"):       # the options are in the help of the subcommand
                 verb += re.match(r"( [a-z]+)?", rest)[0]
@@ -193,10 +198,10 @@ def specs_are_valid(work):
     (work / "train.sh").write_text("#!/bin/sh\n")
     (work / "train.sh").chmod(0o755)
     of_script = f"viaduct: v1\nname: chat\nparallel: script\nworker: {{program: {json.dumps(str(work / 'train.py'))}}}\n"
-    for page in [ROOT / "README.md", *(p for p in PAGES if p.name != "spec.md")]:
+    for page in [ROOT / "README.md", *WALKS, *(p for p in PAGES if p.name != "spec.md")]:
         for fragment in fragments(page):
             text, own = as_spec(fragment, base)
-            if page.name in ("language-models.md", "shrink.md", "residency.md", "late-sites.md", "faults.md"):       # no built-in model has these keys
+            if page.name in ("prune-and-quantize.md", "data.md", "own-loop-failures.md"):       # no built-in model has these keys
                 text = of_script + "".join(own.values())
             if page.name in ("program.md", "model.md", "contract.md") or "connections: " in fragment or "for_export.py" in fragment or "via: ssh" in fragment:
                 text = of_script.replace("parallel: script", "parallel: torchrun") + "".join({"checkpoint": "checkpoint: {folder: out}\n", **own}.values())
