@@ -1,4 +1,4 @@
-"""Measures what preemptions, kills, edits and returns cost a Trainer. A JSON line per part.
+"""Measures what preemptions, kills, edits and returns cost a program. A JSON line per part.
 
 Two sites of one rank join a hub. It needs root, for two network namespaces.
 """
@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import functools
 import json
 import os
 import random
@@ -21,12 +22,17 @@ from typing import Any
 from one_world import FIRST_PORT, HERE, PATIENCE_S, VIADUCT, Job, Json, compare, harness
 
 SCRIPT = HERE / "restarts_script.py"
+SCRIPTS = {"trainer": SCRIPT, "lightning": HERE / "restarts_lightning.py",
+           "loop": HERE / "restarts_loop.py"}
 BATCH_S, PERIOD_S, NOTICE_S, AWAY_S = 0.5, 300, 30, 60
-NEVER, KILL_SAVE_STEPS, KILLS = 10 ** 9, 20, 3
+NEVER, KILL_SAVE_STEPS, KILLS = 10 ** 9, 10, 3
+WARM_STEPS = 50     # by then, each rank has its spare process
 RETURN_MBITS, MANY_SAVES, REPLACED_S = 40, 10, 12
 
 
 class Training(Job):
+    script = SCRIPT
+
     def steps(self) -> list[Json]:
         return list(harness.json_lines(self.folder / "steps"))
 
@@ -42,16 +48,17 @@ class Training(Job):
     def plain(self, *values: float) -> None:
         self._spawn(0, "env", "TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1", sys.executable, "-m",
                     "torch.distributed.run", "--nproc-per-node=2", "--standalone",
-                    "--local-addr=127.0.0.1", f"--max-restarts={KILLS}", SCRIPT,
+                    "--local-addr=127.0.0.1", f"--max-restarts={KILLS}", self.script,
                     *self._arguments(*values))
 
     def hub(self, *values: float, port: int = FIRST_PORT, wait: str = "10s",
             **checkpoint: str) -> None:
         assert self.sites
-        (self.folder / "code").mkdir()
+        (code := self.folder / "code").mkdir()
+        shutil.copy(HERE / "restarts_work.py", code)
         (self.folder / "job.yaml").write_text(json.dumps({
             "viaduct": "v1", "name": "restarts", "parallel": "torchrun", "export": None,
-            "worker": {"program": shutil.copy(SCRIPT, self.folder / "code"), "resume_args": [],
+            "worker": {"program": shutil.copy(self.script, code), "resume_args": [],
                        "args": self._arguments(*values)},
             "checkpoint": {"folder": "out", **checkpoint}, "sync": {"between": {"wait": wait}},
             "coordinator": {"door": "hub"},
@@ -117,60 +124,66 @@ def preemptions(sites: compare.FarSites, periods: int, notice_s: float, **checkp
                          if a["pid"] != b["pid"]]}
 
 
-def kill(job: Training, step: int) -> float:
-    """Returns the seconds from the kill of rank 0 to its next step."""
-    harness.wait_for(lambda: job.reach(1)["step"] >= step, PATIENCE_S, running=job.processes)
+def kill(job: Training) -> float:
+    """Kills rank 0 late between two saves. Returns the seconds until its next step begins."""
+    harness.wait_for(lambda: job.reach(1)["step"] % KILL_SAVE_STEPS == KILL_SAVE_STEPS - 3,
+                     PATIENCE_S, running=job.processes)
     pid, began_s = job.steps()[-1]["pid"], time.monotonic()
     os.kill(pid, signal.SIGKILL)
     harness.wait_for(lambda: job.steps()[-1]["pid"] != pid, PATIENCE_S, running=job.processes)
-    return round(float(job.steps()[-1]["at_s"]) - began_s, 1)
+    return round(float(job.steps()[-1]["at_s"]) - BATCH_S - began_s, 2)
 
 
-def kills(sites: compare.FarSites) -> Json:
-    """The jobs take turns. Each dies late between two saves."""
+def kills(sites: compare.FarSites, program: str) -> Json:
+    """The jobs take turns. Their weights are compared after each step that both have made."""
     seconds: dict[str, list[float]] = {"viaduct": [], "torchrun": []}
     with Training(sites) as ours, Training(None) as plain:
+        ours.script = plain.script = SCRIPTS[program]
         ours.hub(NEVER, BATCH_S, KILL_SAVE_STEPS)
         plain.plain(NEVER, BATCH_S, KILL_SAVE_STEPS)
+        ours.reach(WARM_STEPS)
         for _ in range(KILLS):
             for name, job in zip(seconds, (ours, plain)):
-                saves = job.reach(1)["step"] // KILL_SAVE_STEPS
-                seconds[name].append(kill(job, (saves + 2) * KILL_SAVE_STEPS - 6))
-        subprocess.run([VIADUCT, "stop", ours.folder / "run"], check=True)
+                seconds[name].append(kill(job))
+        last = ours.reach(len(ours.steps()) + 3)["step"]
+        harness.wait_for(lambda: plain.reach(1)["step"] >= last, PATIENCE_S)
+        subprocess.run([VIADUCT, "stop", ours.folder / "run"], check=True, stdout=sys.stderr)
         plain.processes[0].terminate()
         plain.processes.pop().wait()
-    return {**seconds, "ratio": round(median(a / b for a, b in zip(*seconds.values())), 2)}
+        weights = [{(each["step"], each["weights"]) for each in job.steps() if each["step"] <= last}
+                   for job in (ours, plain)]
+    return {"program": program, **seconds, "same_weights": weights[0] == weights[1],
+            "ratio": round(median(a / b for a, b in zip(*seconds.values())), 2)}
 
 
 def pause_s(job: Training, interrupt: Callable[[], None]) -> float:
-    """Returns the seconds between the last step of one start and the first of the next."""
+    """Returns the seconds from the end of one start's last step until the next step begins."""
     pid = job.reach(len(job.steps()) + 6)["pid"]
     interrupt()
     harness.wait_for(lambda: job.steps()[-1]["pid"] != pid, PATIENCE_S, running=job.processes)
     steps = job.steps()
     last = max(i for i, each in enumerate(steps) if each["pid"] == pid)
-    return round(float(steps[last + 1]["at_s"] - steps[last]["at_s"]), 1)
+    return round(float(steps[last + 1]["at_s"] - steps[last]["at_s"]) - BATCH_S, 2)
 
 
 def applies(sites: compare.FarSites) -> Json:
-    """An edit and a drain take turns. The drained site keeps its disk, and joins again at once."""
-    def apply() -> None:
+    """A job with spare processes and one without them take turns with an edit of the script."""
+    def apply(job: Training) -> None:
         with (job.folder / "code" / SCRIPT.name).open("a") as script:
             script.write("# edited\n")
         subprocess.run([VIADUCT, "apply", job.folder / "run"], check=True, stdout=sys.stderr)
 
-    def drain() -> None:
-        site = job.processes.pop()
-        site.terminate()
-        site.wait()
-        job.join(1)
-
-    with Training(sites) as job:
-        job.hub(NEVER, BATCH_S, NEVER)
-        turns = [(pause_s(job, apply), pause_s(job, drain)) for _ in range(KILLS)]
-        subprocess.run([VIADUCT, "stop", job.folder / "run"], check=True, stdout=sys.stderr)
-        steps = [each["step"] for each in job.steps()]
-    return {"apply_s": [each[0] for each in turns], "drain_s": [each[1] for each in turns],
+    with Training(sites) as warm, Training(sites) as fresh:
+        warm.hub(NEVER, BATCH_S, NEVER)
+        os.environ["VIADUCT_SPARE"] = "off"
+        fresh.hub(NEVER, BATCH_S, NEVER, port=FIRST_PORT + 1)
+        warm.reach(WARM_STEPS)
+        turns = [[pause_s(job, functools.partial(apply, job)) for job in (warm, fresh)]
+                 for _ in range(KILLS)]
+        for job in warm, fresh:
+            subprocess.run([VIADUCT, "stop", job.folder / "run"], check=True, stdout=sys.stderr)
+        steps = [each["step"] for each in warm.steps()]
+    return {"warm_s": [each[0] for each in turns], "fresh_s": [each[1] for each in turns],
             "ratio": round(median(a / b for a, b in turns), 2),
             "repeated": len(steps) - len(set(steps))}
 
@@ -208,11 +221,12 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("part", choices=("notice", "sudden", "kill", "apply", "return"))
     parser.add_argument("--periods", type=int, default=2)
+    parser.add_argument("--program", choices=SCRIPTS, default="trainer", help="of the part kill")
     given = parser.parse_args()
     os.environ.update(HF_HUB_OFFLINE="1", HF_HUB_DISABLE_TELEMETRY="1")
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)     # pip leaves bytecode for all packages
     with compare.FarSites(RETURN_MBITS if given.part == "return" else 1000, 5) as sites:
-        figures = (kills(sites) if given.part == "kill" else
+        figures = (kills(sites, given.program) if given.part == "kill" else
                    returns(sites) if given.part == "return" else
                    applies(sites) if given.part == "apply" else
                    preemptions(sites, given.periods, NOTICE_S) if given.part == "notice" else

@@ -162,7 +162,7 @@ def main() -> None:
     for fd in inheritable() - {0, 1, 2}:    # such as the lock that all processes of a start hold
         os.close(fd)
     _name_process(NAME)
-    show_command([sys.executable, "viaduct.spare"])     # `pkill -f train.py` is for the ranks
+    show_command([sys.executable, "viaduct.spare", plan["run"]])    # not the script, for `pkill`
     try:
         program = _Spare(plan).serve()
     except (Unfit, OSError):    # the rank keeps starting in fresh interpreters

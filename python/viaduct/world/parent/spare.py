@@ -125,7 +125,8 @@ class Spare:
         if room.spare_bytes(None, int(self._env["LOCAL_WORLD_SIZE"])) >= NEEDED_BYTES:
             with contextlib.suppress(OSError):
                 self._start({"address": self._address, "owner": self._owner, "argv": self._argv,
-                             "record": record, "ends": ends, "also": [], "note": ""})
+                             "run": self._env["VIADUCT_RUN"], "record": record, "ends": ends,
+                             "also": [], "note": ""})
 
     def _start(self, plan: Mapping[str, object]) -> None:
         # Without Viaduct's variables, neither the hook nor the preloaded library does anything.
