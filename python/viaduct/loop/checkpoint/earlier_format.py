@@ -106,17 +106,16 @@ class Checkpoint:
                 if self._stored[stored]["kind"] == "parameter"]
 
     def fill_average(self, inventory: Inventory) -> None:
-        """Loads the first module of the script's state that has all the averaged tensors."""
+        """Loads the state's module "ema". Another one with those tensors may be a teacher."""
         stored = self._names(AVERAGE)
         if not stored:
             return
-        for prefix, module in inventory.modules.items():
-            if prefix.endswith("/") and stored.keys() <= (tensors := _tensors_of(module)).keys():
-                for name, stored_name in stored.items():
-                    self._fill(tensors[name], stored_name)
-                return
-        raise ValueError("--from: the checkpoint has averaged weights. Name the module that was "
-                         'given as ema=, as in state={"optimizer": optimizer, "ema": ema}.')
+        module = inventory.modules.get("state/ema/")
+        if module is None or not stored.keys() <= (tensors := _tensors_of(module)).keys():
+            raise ValueError("--from: the checkpoint has averaged weights. Give their module the "
+                             'name "ema", as in state={"optimizer": optimizer, "ema": ema}.')
+        for name, stored_name in stored.items():
+            self._fill(tensors[name], stored_name)
 
     # ---- optimizers ----
     def _parameters(self, inventory: Inventory) -> dict[str, torch.Tensor]:
