@@ -60,7 +60,7 @@ class Rank:
             "all_to_all_single": lambda _: dist.all_to_all_single(other, whole),
             "send and recv": lambda root: (dist.send if bool(root) == (rank > far) else dist.recv)(
                 whole, far),
-            "all_gather_object": lambda _: dist.all_gather_object([b""] * size, body),
+            "all_gather_object": lambda _: dist.all_gather_object([body] * size, body),
             "barrier": lambda _: dist.barrier()}
         call = rooted[name.removesuffix(" bf16")]
         self._work = lambda: call(next(roots))

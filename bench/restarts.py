@@ -145,8 +145,7 @@ def kills(sites: compare.FarSites, program: str) -> Json:
         for _ in range(KILLS):
             for name, job in zip(seconds, (ours, plain)):
                 seconds[name].append(kill(job))
-        last = ours.reach(len(ours.steps()) + 3)["step"]
-        harness.wait_for(lambda: plain.reach(1)["step"] >= last, PATIENCE_S)
+        last = min(max(each["step"] for each in job.steps()) for job in (ours, plain))
         subprocess.run([VIADUCT, "stop", ours.folder / "run"], check=True, stdout=sys.stderr)
         plain.processes[0].terminate()
         plain.processes.pop().wait()

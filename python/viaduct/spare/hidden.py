@@ -18,7 +18,7 @@ from types import BuiltinFunctionType, FunctionType, ModuleType
 from typing import Any, NamedTuple, NoReturn
 
 from .. import imports, patches
-from .replay import Step, file_of, names_in
+from .replay import ABSENT, Step, file_of, names_in
 from .script import Unfit
 
 _CODE = (FunctionType, BuiltinFunctionType, type)
@@ -31,6 +31,9 @@ class _Name(NamedTuple):
     names: dict[str, Any]
     key: str
     value: object
+
+    def is_patchable(self) -> bool:
+        return f"{self.module}:{self.key}" in patches.PATCHES
 
     def is_replaced(self) -> bool:
         return self.names.get(self.key, self.value) is not self.value
@@ -74,18 +77,21 @@ class Hidden:
         # By step: the other names of earlier steps whose values it has taken.
         self._relied_on: list[list[_Name]] = []
         self._find_taken_names()
-        self._added = [[(names, key, names[key]) for names, key in step.added if key in names]
-                       for step in steps]
 
     def _find_taken_names(self) -> None:
         sources: dict[int, list[_Name]] = defaultdict(list)     # by id() of the value
         patchable: dict[int, _Name] = {}
+        changed = {(id(each.names), each.key) for step in self._steps for each in step.changes}
 
         def offer(names: Iterator[_Name]) -> Iterator[_Name]:
+            """Yields those that other modules usually import from here, and notes patchable ones."""
             for each in names:
-                if f"{each.module}:{each.key}" in patches.PATCHES:
+                is_home = "__path__" in each.names or each.module == getattr(
+                    each.value, "__module__", None)
+                if each.is_patchable() and (is_home or each.module not in self._step_of):
                     patchable[id(each.value)] = each
-                elif "__path__" in each.names or each.module == getattr(each.value, "__module__", 0):
+                elif is_home and not each.is_patchable() and (
+                        id(each.names), each.key) not in changed:
                     yield each
 
         def add_sources(names: list[_Name]) -> None:
@@ -99,7 +105,7 @@ class Hidden:
             for name, module in step.modules.items():
                 for each in (names := list(_code_in(name, module))):
                     values.add(id(each.value))
-                    if source := patchable.get(id(each.value)):
+                    if (source := patchable.get(id(each.value))) and not each.is_patchable():
                         self._taken[name].append((each.key, source))
                 offered += offer(iter(names))
             self._relied_on.append([each for value in values - patchable.keys()
@@ -112,11 +118,14 @@ class Hidden:
         give_up: gets the name of an import that would have had another result, and why.
         """
         self._give_up = give_up
-        for added in self._added:   # `torch._dynamo` must not reach a module without an import
-            for names, key, _ in added:
-                names.pop(key, None)
+        for step in reversed(self._steps):  # nothing may reach a hidden module without an import
+            for names, key, old, _ in step.changes:
+                names[key] = old
+                if old is ABSENT:
+                    del names[key]
         for name in self._step_of:
             sys.modules.pop(name, None)
+        sys.path_importer_cache.clear()     # it remembers which folders did not exist
         sys.meta_path.insert(0, self)
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
@@ -147,21 +156,24 @@ class Hidden:
         for each in filter(_Name.is_replaced, self._relied_on[index]):
             raise Unfit(f"the program replaces {each.module}.{each.key} before it imports "
                         f"{step.name}")
-        for name, module in step.modules.items():
+        for name in step.modules:
             spec = names_in(sys.modules.get(name)).get("__spec__")
             if name in sys.modules and not isinstance(getattr(spec, "loader", None), _Loader):
                 raise Unfit(f"the program provides the module {name} by itself")
-            if "." not in name and (file := file_of(module)) and (
-                    found := importlib.machinery.PathFinder.find_spec(name)) and (
-                    found.origin not in (None, file)):
+        files = {name: file for name, module in step.modules.items()
+                 if "." not in name and (file := file_of(module))}
+        for name in *files, *step.missed:
+            found = importlib.machinery.PathFinder.find_spec(name)
+            if found and found.origin not in (None, files.get(name)):
                 raise Unfit(f"the module {name} now comes from {found.origin}")
 
     def _repeat(self, index: int) -> None:
         """Does what the import has done outside its own modules, and calls Viaduct's hooks."""
         step = self._steps[index]
         os.environ.update(step.written)
-        for names, key, value in self._added[index]:
-            names.setdefault(key, value)
+        for names, key, old, new in step.changes:
+            if names.get(key, ABSENT) is old:
+                names[key] = new
         sys.modules.update(step.modules)
         os.write(2, step.output)
         for handler in step.exit_handlers:

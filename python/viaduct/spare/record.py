@@ -19,14 +19,16 @@ class Recorder:
     def __init__(self) -> None:
         self._searched: dict[str, int] = {}
         self._environments: list[dict[str, str]] = []
-        self._encoded: dict[bytes, bytes] | None = None
+        # os.environ.copy() decodes each variable, which is too slow for thousands of modules.
+        self._variables: dict[bytes, bytes] = getattr(os.environb, "_data", {})
+        self._copy: dict[bytes, bytes] | None = None
         sys.meta_path.insert(0, self)
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> None:
-        # os.environ.copy() decodes each variable, which is too slow for thousands of modules.
-        if (encoded := vars(os.environ).get("_data", {})) != self._encoded:
-            self._encoded = dict(encoded)
-            self._environments.append(dict(os.environ))
+        if self._variables != self._copy:
+            self._copy = copy = self._variables.copy()
+            self._environments.append({os.fsdecode(key): os.fsdecode(value)
+                                       for key, value in copy.items()})
         self._searched.pop(name, None)      # an earlier search only asked whether it exists
         self._searched[name] = len(self._environments) - 1
 

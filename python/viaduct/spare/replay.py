@@ -11,11 +11,12 @@ import logging
 import os
 import re
 import signal
+import site
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from . import preload
 from .record import Record
@@ -27,8 +28,18 @@ TESTED = {*LIBRARIES, "lightning", "lightning_fabric", "pytorch_lightning", "tor
           "torchvision"} - {"viaduct"}
 # These describe a start or a rank. They count only if Python code reads them during an import.
 OF_START = re.compile(r"(VIADUCT|TORCHELASTIC|MASTER|SLURM)_.*|(.*_)?(RANK|WORLD_SIZE|LOCAL_SIZE)")
+ABSENT = object()
 _STANDARD = os.path.dirname(os.__file__) + os.sep
 _INSTALLED = re.compile(r"/(site|dist)-packages(/|$)")
+
+
+class Change(NamedTuple):
+    """A name that an import has given to an earlier package, or a function that it has replaced."""
+
+    names: dict[str, Any]
+    key: str
+    old: object     # ABSENT for a new name
+    new: object
 
 
 @dataclass
@@ -37,7 +48,8 @@ class Step:
 
     name: str
     modules: dict[str, Any]     # in the order in which they became complete
-    added: list[tuple[dict[str, Any], str]]     # names that it has given to earlier packages
+    missed: set[str]            # the packages that it has looked for in vain
+    changes: list[Change]
     environment: dict[str, str]     # before it
     written: dict[str, str]
     read: set[str]
@@ -100,6 +112,22 @@ def _exit_handlers() -> Iterator[list[Callable[[], object]]]:
         atexit.register, is_open = register, False
 
 
+@contextlib.contextmanager
+def _missed_packages() -> Iterator[set[str]]:
+    """Collects the names for which no finder has a package."""
+    class Last:
+        def find_spec(self, name: str, path: object = None, target: object = None) -> None:
+            if path is None:
+                missed.add(name)
+
+    missed: set[str] = set()
+    sys.meta_path.append(last := Last())
+    try:
+        yield missed
+    finally:
+        sys.meta_path.remove(last)
+
+
 class Replay:
     def __init__(self, record: Record) -> None:
         self._record = record
@@ -139,9 +167,9 @@ class Replay:
                   if not key.startswith("VIADUCT_")}    # they would rouse the preloaded library
         preload.set_environment(before)
         known, libraries, settings = set(sys.modules), _shared_libraries(), _process_settings()
-        packages = [(names, set(names)) for step in self.steps
+        packages = [(names, dict(names)) for step in self.steps
                     for names in map(names_in, step.modules.values()) if "__path__" in names]
-        with _exit_handlers() as handlers:
+        with _exit_handlers() as handlers, _missed_packages() as missed:
             read = preload.run_checked(f"import {name}", self._files)
         modules = {key: module for key, module in sys.modules.items()
                    if key not in known and key != "__mp_main__" and not _is_standard(key)}
@@ -150,20 +178,31 @@ class Replay:
                 raise Unfit(f"loads {file}, which is not installed")
         if settings != _process_settings():
             raise Unfit("sets a signal handler, the working folder or the output")
-        added = [(names, key) for names, keys in packages for key in names.keys() - keys]
-        return Step(name, modules, added, before, dict(os.environ.items() - before.items()), read,
+        changes = [Change(names, key, old, new) for names, earlier in packages
+                   for key, new in names.items() if (old := earlier.get(key, ABSENT)) is not new
+                   and (old is ABSENT or (callable(old) and callable(new)))]
+        written = dict(os.environ.items() - before.items())
+        return Step(name, modules, missed - sys.modules.keys(), changes, before, written, read,
                     libraries != _shared_libraries(), handlers, preload.printed(self._printed))
 
 
-def stamps() -> Callable[[], str]:
-    """Returns a function that names a loaded file or a folder of packages that has changed since."""
-    def stamp(path: str) -> object:
-        with contextlib.suppress(OSError):
-            status = os.stat(path)
-            return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
-        return None
+def _stamp(path: str) -> tuple[int, ...]:
+    with contextlib.suppress(OSError):
+        if os.path.basename(path).endswith("-packages"):    # on NFS, only an open asks the server
+            os.close(os.open(path, os.O_RDONLY))
+        status = os.stat(path)
+        return status.st_ctime_ns, status.st_ino, status.st_size, status.st_mtime_ns
+    return ()
 
+
+def stamps(began_ns: int) -> Callable[[], str]:
+    """Returns a function that names a loaded file or a folder of packages that has changed.
+
+    began_ns: the time before the imports, because an update may have come during them.
+    """
     paths = {*map(file_of, list(sys.modules.values())), *filter(_INSTALLED.search, sys.path),
-             *map(os.fsdecode, _shared_libraries()), sys.executable}
-    known = {path: stamp(path) for path in paths}
-    return lambda: next((path for path, then in known.items() if stamp(path) != then), "")
+             *map(os.fsdecode, _shared_libraries()), site.getusersitepackages(), sys.executable}
+    known = {path: _stamp(path) for path in paths}
+    known.update({path: () for path, stamp in known.items()
+                  if stamp > (began_ns,) and _INSTALLED.search(path)})
+    return lambda: next((path for path, then in known.items() if _stamp(path) != then), "")

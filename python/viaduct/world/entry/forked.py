@@ -12,7 +12,7 @@ import signal
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import NoReturn
+from typing import NamedTuple, NoReturn
 
 from ...errors import EXIT_AGAIN
 from ...spare import preload, rank
@@ -22,26 +22,30 @@ from .. import channel
 from . import start, watch
 from .command import RECORDS
 
+VETO_BYTES = 8192
+AGAIN = "this rank starts again in a fresh interpreter"
+
+
+class Failure(NamedTuple):
+    """The import at which a fork has given up. All fields are empty if none has."""
+
+    name: str = ""
+    why: str = ""
+    has_begun: bool = False     # so all ranks have had to start again
+
 
 class Veto:
     """Memory that the spare and its forks share. A fork notes there why no other may follow."""
 
-    def __init__(self, memory: mmap.mmap) -> None:
-        self._memory = memory
+    def __init__(self) -> None:
+        self._memory = mmap.mmap(-1, VETO_BYTES)
 
-    def note(self, why: str, late_import: str) -> None:
-        text = json.dumps([why[:300], late_import[:300]]).encode()
-        self._memory[:] = text.ljust(len(self._memory), b"\0")[:len(self._memory)]
+    def note(self, failure: Failure) -> None:
+        text = json.dumps(failure._replace(why=failure.why[:300])).encode()
+        self._memory[:] = text.ljust(VETO_BYTES, b"\0")
 
-    def _read(self) -> list[str]:
-        return list(json.loads(self._memory[:].rstrip(b"\0") or b'["", ""]'))
-
-    def why(self) -> str:
-        return self._read()[0]
-
-    def late_import(self) -> str:
-        """Names the import that has cost a restart of all ranks. No later spare makes it."""
-        return self._read()[1]
+    def failure(self) -> Failure:
+        return Failure(*json.loads(self._memory[:].rstrip(b"\0") or b"[]"))
 
 
 class Program:
@@ -66,11 +70,12 @@ class Program:
         order = self._order
         has_begun = os.getpid() != self._pid or channel.is_stepping() or watch.is_grouped(
             order.environment[channel.VARIABLE])
-        text = f"this rank starts again in a fresh interpreter: {why}"
-        self._veto.note(text if has_begun else why, name * has_begun)
+        self._veto.note(Failure(name, why, has_begun))
         sys.stdout.flush()
-        os.write(2, os.fsencode(f"viaduct: {text}\n"))
+        os.write(2, os.fsencode(f"viaduct: {AGAIN}: {why}\n"))
         if has_begun:   # other ranks are connected to this one, so all must start again
+            if os.getpid() != self._pid:    # a pool would wait for this worker for ever
+                os.kill(self._pid, signal.SIGKILL)
             os._exit(EXIT_AGAIN)
         os.chdir(self._folder)
         os.execve(sys.executable, order.argv, {**order.environment, RECORDS: str(os.getppid())})

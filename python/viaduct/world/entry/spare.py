@@ -8,13 +8,13 @@ from __future__ import annotations
 import contextlib
 import gc
 import json
-import mmap
 import os
 import select
 import signal
 import socket
 import sys
 import threading
+import time
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -26,12 +26,11 @@ from ...spare.record import Record
 from ...spare.script import Unfit
 from ...spare.server import BLOCKED
 from .. import processes
-from .forked import Program, Veto
+from .forked import AGAIN, Program, Veto
 
 NAME = "viaduct-spare"      # run/orphans.c lets a process of that name outlive an `apply`
 LOOK_S = 0.2
 ORDER_S = 5.0
-VETO_BYTES = 4096
 
 
 def _name_process(name: str) -> None:
@@ -43,10 +42,11 @@ class _Spare:
         self._plan = plan
         self._command, self._environment = sys.argv[1:], dict(os.environ)
         self._surroundings = surroundings()
-        self._veto = Veto(mmap.mmap(-1, VETO_BYTES))
+        self._veto = Veto()
+        began_ns = time.time_ns()
         self._steps = self._import()
         self._hidden = Hidden(self._steps)
-        self._changed_file = replay.stamps()
+        self._changed_file = replay.stamps(began_ns)
 
     def _begin_again(self, **changes: object) -> NoReturn:
         """Replaces this process, because an import cannot be undone."""
@@ -76,7 +76,7 @@ class _Spare:
 
     def _check(self, order: Order) -> None:
         """Raises Unfit if a fork would differ from the interpreter that the order describes."""
-        if why := self._veto.why():
+        if why := self._veto.failure().why:
             raise Unfit(why)
         if order.argv[0] != sys.executable or order.surroundings != self._surroundings:
             raise Unfit("it has another Python, working folder, container or set of cores")
@@ -101,14 +101,15 @@ class _Spare:
 
         def report() -> None:
             code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+            failure = self._veto.failure()
             with contextlib.suppress(OSError):
-                line.send([code, self._veto.why() if self._veto.late_import() else ""])
+                line.send([code, f"{AGAIN}: {failure.why}" if code and failure.has_begun else ""])
 
         try:
             _name_process("viaduct-keeper")
             while line.descriptors:
                 os.close(line.descriptors.pop())
-            line.send([pid, os.getpid(), self._plan["note"]])
+            line.send([pid, os.getpid()])
             threading.Thread(target=report, daemon=True).start()
             line.socket.settimeout(None)
             line.socket.recv(1)
@@ -116,18 +117,29 @@ class _Spare:
             os.killpg(0, signal.SIGKILL)
         raise AssertionError("the keeper is part of its group")
 
+    def _lessons(self) -> dict[str, object]:
+        """Returns what the next spare must know: before which imports it ends.
+
+        One failure before the ranks have met may follow from an edit, and costs little.
+        """
+        name, why, has_begun = self._veto.failure()
+        ends = bool(name) and (has_begun or why == self._plan["last_failure"])
+        return {"ends": [*self._plan["ends"], *[name] * ends], "last_failure": why}
+
     def _answer(self, line: Line, listener: socket.socket) -> Program | None:
         line.socket.settimeout(ORDER_S)
         if (message := line.receive()) is None:     # the parent has a newer record
             listener.close()
-            line.send([*self._plan["ends"], *filter(None, [self._veto.late_import()])])
+            line.send(self._lessons())
             os._exit(0)
         order = Order(*message)
         try:
             self._check(order)
         except Unfit as why:
-            line.send([0, 0, f"this rank starts in a fresh interpreter: {why}"])
+            line.send([False, f"this rank starts in a fresh interpreter: {why}"])
             return None
+        line.send([True, self._plan["note"]])
+        line.receive()      # the parent has not given up meanwhile
         if os.fork():
             return None
         listener.close()

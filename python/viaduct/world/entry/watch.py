@@ -9,6 +9,7 @@ import contextlib
 import os
 import time
 from collections.abc import Iterable, Iterator, Mapping
+from itertools import filterfalse
 from pathlib import Path
 from typing import Any, Callable
 
@@ -68,6 +69,12 @@ def _unhooked(pids: Iterable[int], mark: str) -> Iterator[tuple[int, str]]:
             if not _holds(pid, mark) and b"/libtorch" in Path(f"/proc/{pid}/maps").read_bytes():
                 words = Path(f"/proc/{pid}/cmdline").read_text(errors="replace").split("\0")
                 yield pid, " ".join(map(os.path.basename, words[:2]))   # the others may be secrets
+
+
+def _is_forked(pid: int) -> bool:
+    """Returns whether that is the fork of a spare process, which has PyTorch before its hook."""
+    status = processes.status_of(pid)
+    return status is not None and status.parent in processes.KEEPERS
 
 
 def _is_helper(pid: int, mark: str) -> bool:
@@ -152,7 +159,7 @@ class Watch:
             if not self._has_entered and any(
                     processes.is_contained(pid) and not _is_helper(pid, mark) for pid in pids):
                 self._is_unexplained = True
-            now = set(_unhooked(pids, mark))
+            now = set(_unhooked(filterfalse(_is_forked, pids), mark))
             for pid, command in now & before:   # twice: a fork closes its files just before exec
                 raise channel.Refused(self._refusal(pid, command))
             before, pause_s = now, min(SLOWING * pause_s, LAST_LOOK_S)

@@ -52,7 +52,6 @@ class Fork:
 
     def wait(self) -> int:
         """Returns the exit code, or the negative number of a signal."""
-        self._line.socket.settimeout(None)
         try:
             code, self.unfit = self._line.receive()
         except (OSError, ValueError):       # only SIGKILL ends a keeper
@@ -102,10 +101,13 @@ class Spare:
             line = self._connect()
             line.send(Order(list(argv), dict(env), list(places), surroundings()),
                       list(places.values()))
-            pid, group, note = line.receive()
+            is_fit, note = line.receive()
             if note:
                 print(f"viaduct: {note}", file=sys.stderr, flush=True)
-            if pid:
+            if is_fit:
+                line.send(True)
+                line.socket.settimeout(None)
+                pid, group = line.receive()
                 processes.KEEPERS.add(group)
                 self._fork = Fork(line, pid, group)
         return self._fork
@@ -117,16 +119,16 @@ class Spare:
         timer.start()
 
     def _replace(self, record: Any) -> None:
-        ends = []
+        lessons = {"ends": [], "last_failure": ""}
         with contextlib.suppress(OSError, ValueError):
             line = self._connect()
             line.send(None)
-            ends = line.receive()
+            lessons = line.receive()
         if room.spare_bytes(None, int(self._env["LOCAL_WORLD_SIZE"])) >= NEEDED_BYTES:
             with contextlib.suppress(OSError):
                 self._start({"address": self._address, "owner": self._owner, "argv": self._argv,
-                             "run": self._env["VIADUCT_RUN"], "record": record, "ends": ends,
-                             "also": [], "note": ""})
+                             "run": self._env["VIADUCT_RUN"], "record": record, "also": [],
+                             "note": "", **lessons})
 
     def _start(self, plan: Mapping[str, object]) -> None:
         # Without Viaduct's variables, neither the hook nor the preloaded library does anything.
