@@ -13,6 +13,8 @@ PROGRAM = Path(__file__).with_name("warm_program.py").read_text()
 
 
 class Warm(runs.World):
+    patience_s = 120
+
     def __init__(self, folder, **more):
         self.script = folder / "code/train.py"
         self.script.parent.mkdir()

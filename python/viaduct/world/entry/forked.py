@@ -72,11 +72,11 @@ class Program:
             order.environment[channel.VARIABLE])
         self._veto.note(Failure(name, why, has_begun))
         sys.stdout.flush()
-        os.write(2, os.fsencode(f"viaduct: {AGAIN}: {why}\n"))
         if has_begun:   # other ranks are connected to this one, so all must start again
             if os.getpid() != self._pid:    # a pool would wait for this worker for ever
                 os.kill(self._pid, signal.SIGKILL)
             os._exit(EXIT_AGAIN)
+        os.write(2, os.fsencode(f"viaduct: {AGAIN}: {why}\n"))
         os.chdir(self._folder)
         os.execve(sys.executable, order.argv, {**order.environment, RECORDS: str(os.getppid())})
 
