@@ -35,7 +35,7 @@ from ..saving import time_limit, words
 from ..sight import hangs
 from ..sight.values import Values
 from ..version import pinned, reading, written
-from . import agreement, deaths, finished, gather, verdicts
+from . import agreement, deaths, deleted_files, finished, gather, verdicts
 from .agreement import DONE, ENDED, RESTORES, RUNS, Past, Start
 from .alarms import Alarms
 from .calls import Calls
@@ -501,6 +501,7 @@ class Parent:
             self._copies.close()
         self._count_bytes()
         self._link.leave()
+        deleted_files.hand_over()
         if code is None:
             _exit_after_link(link_end)
         if _is_for_the_agent(code):
