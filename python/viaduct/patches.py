@@ -304,6 +304,11 @@ PATCHES: dict[str, Patch] = {
         "torchrun`, sees when it can no longer save on request, and lends micro-batches",
         _OF_TRAINER),
 
+    # ---- the spare process of an unchanged program ----
+    "atexit:register": Patch(
+        "a fork registers the exit handlers of a library when the program imports it",
+        "spare/test_spare_replay.py::test_an_import_has_its_effects_when_the_program_makes_it"),
+
     # ---- parallel: script, DDP on GPUs ----
     "torch.utils._foreach_utils:_foreach_supported_types": Patch(
         "a watched gradient is clipped by the kernels of a plain one, which round in their own way",

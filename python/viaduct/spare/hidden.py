@@ -84,7 +84,7 @@ class Hidden:
         changed = {(id(each.names), each.key) for step in self._steps for each in step.changes}
 
         def offer(names: Iterator[_Name]) -> Iterator[_Name]:
-            """Yields those that other modules usually import from here, and notes patchable ones."""
+            """Yields those that others usually import from here, and notes the patchable ones."""
             for each in names:
                 is_home = "__path__" in each.names or each.module == getattr(
                     each.value, "__module__", None)
@@ -101,7 +101,8 @@ class Hidden:
         add_sources([each for name, module in list(sys.modules.items())
                      if name not in self._step_of for each in offer(_code_in(name, module))])
         for step in self._steps:
-            values, offered = set(), []
+            values: set[int] = set()
+            offered: list[_Name] = []
             for name, module in step.modules.items():
                 for each in (names := list(_code_in(name, module))):
                     values.add(id(each.value))

@@ -4,7 +4,6 @@ Each import becomes a Step, which holds all that a fork needs to check and to re
 """
 from __future__ import annotations
 
-import atexit
 import contextlib
 import functools
 import logging
@@ -18,6 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from .. import patches
 from . import preload
 from .record import Record
 from .script import LIBRARIES, Unfit
@@ -94,25 +94,6 @@ def _process_settings() -> tuple[object, ...]:
 
 
 @contextlib.contextmanager
-def _exit_handlers() -> Iterator[list[Callable[[], object]]]:
-    """Holds back what an import registers, because the order among all handlers matters."""
-    register, held, is_open = atexit.register, [], True
-
-    def holding(function: Any, /, *arguments: object, **keywords: object) -> Any:
-        # Python's own modules are never hidden, so nothing would register their handlers later.
-        if not is_open or _is_standard(sys._getframe(1).f_globals.get("__name__", "")):
-            return register(function, *arguments, **keywords)
-        held.append(functools.partial(function, *arguments, **keywords))
-        return function
-
-    atexit.register = holding
-    try:
-        yield held
-    finally:
-        atexit.register, is_open = register, False
-
-
-@contextlib.contextmanager
 def _missed_packages() -> Iterator[set[str]]:
     """Collects the names for which no finder has a package."""
     class Last:
@@ -138,6 +119,18 @@ class Replay:
         self._files = preload.open_files()
         self.steps: list[Step] = []
         self.passed: set[str] = set()       # these were not loaded at their place in the record
+        self._exit_handlers: list[Callable[[], object]] | None = None   # of the running import
+        patches.wrap("atexit:register", self._register)
+
+    def _register(self, original: Callable[..., Any], function: Any, /, *arguments: object,
+                  **keywords: object) -> Any:
+        """Holds back an exit handler of an import, because the order among all handlers matters."""
+        # Python's own modules are never hidden, so nothing would register their handlers later.
+        if self._exit_handlers is None or _is_standard(
+                sys._getframe(2).f_globals.get("__name__", "")):
+            return original(function, *arguments, **keywords)
+        self._exit_handlers.append(functools.partial(function, *arguments, **keywords))
+        return function
 
     def run(self, also: Collection[str], ends: Collection[str]) -> None:
         """Imports the tested libraries and `also`, up to the first of `ends`.
@@ -169,8 +162,11 @@ class Replay:
         known, libraries, settings = set(sys.modules), _shared_libraries(), _process_settings()
         packages = [(names, dict(names)) for step in self.steps
                     for names in map(names_in, step.modules.values()) if "__path__" in names]
-        with _exit_handlers() as handlers, _missed_packages() as missed:
+        handlers: list[Callable[[], object]] = []
+        self._exit_handlers = handlers
+        with _missed_packages() as missed:
             read = preload.run_checked(f"import {name}", self._files)
+        self._exit_handlers = None
         modules = {key: module for key, module in sys.modules.items()
                    if key not in known and key != "__mp_main__" and not _is_standard(key)}
         for file in map(file_of, modules.values()):

@@ -60,7 +60,7 @@ def send(name: int, signal_number: int) -> None:
             os.kill(pid, signal_number)
 
 
-# The pid of the process that stands in for a parent above a program that a spare process has forked.
+# The pid of the process that stands in for this parent above a fork of a spare process.
 KEEPERS: set[int] = set()
 
 

@@ -66,7 +66,7 @@ class Program:
             os.close(fd)
 
     def _give_up(self, name: str, why: str) -> NoReturn:
-        """Starts again in a fresh interpreter, because that import would have had another result."""
+        """Starts again in a fresh interpreter, because that import would give another result."""
         order = self._order
         has_begun = os.getpid() != self._pid or channel.is_stepping() or watch.is_grouped(
             order.environment[channel.VARIABLE])
