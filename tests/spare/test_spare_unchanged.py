@@ -4,9 +4,11 @@ import os
 import re
 import signal
 import subprocess
+import sys
 from pathlib import Path
 
 import harness
+import pytest
 from world import runs
 
 PROGRAM = Path(__file__).with_name("warm_program.py").read_text()
@@ -94,6 +96,7 @@ def test_forks_follow_kills_and_an_apply_and_give_the_weights_of_torchrun(worksp
     assert end in runs.torchrun(workspace / "plain", 2, world.script, workspace / "plain", step)
 
 
+@pytest.mark.full
 def test_a_new_variable_of_the_script_takes_effect(workspace):
     world = Warm(workspace, ranks=(1,))
     run = world.start()
@@ -110,6 +113,7 @@ def test_a_new_variable_of_the_script_takes_effect(workspace):
     world.finish(run)
 
 
+@pytest.mark.full
 def test_a_variable_that_changes_in_each_start_costs_one_restart(workspace):
     world = Warm(workspace, ranks=(1,))
     world.script.write_text(PROGRAM.replace("# before the optimizer", (
@@ -126,6 +130,7 @@ def test_a_variable_that_changes_in_each_start_costs_one_restart(workspace):
     world.finish(run)
 
 
+@pytest.mark.full
 def test_another_world_size_reaches_the_program(workspace):
     world = Warm(workspace, hub=True, sync={"between": {"wait": "1s"}})
     run = world.start()
@@ -138,3 +143,22 @@ def test_another_world_size_reaches_the_program(workspace):
     (workspace / "last").touch()
     world.ends(run)
     assert [joins[0].wait(), joins[2].wait()] == [0, 0] and not harness.below(workspace)
+
+
+def test_another_process_holds_the_deleted_files_of_a_parent_and_nothing_else(tmp_path):
+    source = """if True:
+        import os, sys
+        from viaduct.world.parent import deleted_files
+        kept, deleted = (os.open(name, os.O_CREAT | os.O_RDWR) for name in ("kept", "deleted"))
+        os.set_inheritable(kept, True)
+        os.unlink("deleted")
+        deleted_files.hand_over()
+        print(open(f"/proc/self/task/{os.getpid()}/children").read(), flush=True)
+        sys.stdin.read()"""
+    with subprocess.Popen([sys.executable, "-c", source], stdin=subprocess.PIPE, cwd=tmp_path,
+                          stdout=subprocess.PIPE, env=harness.environment(
+                              PYTHONPATH=str(harness.ROOT / "python"))) as parent:
+        holder = int(parent.stdout.readline())
+        held = {os.readlink(fd) for fd in Path(f"/proc/{holder}/fd").iterdir()}
+        assert {each for each in held if str(tmp_path) in each} == {f"{tmp_path}/deleted (deleted)"}
+    harness.wait_for(lambda: harness.has_exited(holder))
