@@ -108,6 +108,16 @@ def whole_names(found: Collection[Group]) -> dict[str, Tensor]:
             for key, each in {**group.tensors, **group.others, **group.numbers}.items()}
 
 
+def _is_report(named: Mapping[str, Tensor]) -> bool:
+    """Returns whether a file tells of the training, and most of its numbers do so.
+
+    A calibration may also note its seed or its loss.
+    """
+    unknown = [name for name, each in named.items() if not each.shape and _is_unknown(name, each)
+               and not words.shows_report(name) and not words.is_statistic(name)]
+    return any(map(words.shows_report, named)) and 2 * len(unknown) < len(named)
+
+
 def of_file(stem: str, found: Collection[Group], own: Shapes,
             in_save: Collection[str] = ()) -> Extras:
     """Of another file than the save. It gives only clear statistics, and none if it has a doubt.
@@ -118,7 +128,7 @@ def of_file(stem: str, found: Collection[Group], own: Shapes,
     is_checkpoint, is_named = len(rest) < len(found), words.may_be_normalizer(stem)
     named = {groups.joined(stem, name) if name else stem: each
              for name, each in whole_names(rest).items() if not (is_checkpoint and name in in_save)}
-    is_report = is_checkpoint or any(map(words.shows_report, named))
+    is_report = is_checkpoint or _is_report(named)
     measures = {name for name in named if words.shows_report(key := name[len(stem):])
                 or (is_report and words.is_numbered(key))}
     curves = {named[name].shape for name in measures}
