@@ -56,6 +56,21 @@ def test_sgd_with_frozen_parameters_at_the_end_of_an_epoch(name, workspace):
     check_migration(workspace, "sgd", 4)
 
 
+@pytest.mark.full
+def test_restarts_before_and_after_the_first_seal(workspace):
+    store(LAST, workspace, "sgd")
+    for place in "after-epoch-0", "in-step-4", "in-step-6":
+        (workspace / f"die-{place}").touch()
+    check_migration(workspace, "sgd", 4)
+    assert not list(workspace.glob("die-*"))
+
+
+@pytest.mark.full
+def test_a_loop_over_steps_at_the_end_of_an_epoch(workspace):
+    store(LAST, workspace, "steps")
+    check_migration(workspace, "steps", 4)
+
+
 def test_encrypted_adamw_with_an_average_and_a_scaler_inside_an_epoch(workspace):
     encryption = {"key": str(encrypted_runs.new_key(workspace / "key"))}
     store(LAST, workspace, "adamw", encryption=encryption)

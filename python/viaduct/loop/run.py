@@ -415,6 +415,7 @@ class Run:
         """
         check_agrees("epochs", self._settings.epochs, count, f"trains {count} epochs")
         check_agrees("steps", self._settings.steps, None, "counts epochs")
+        self._parts.start.expect_epochs(count)
         return self._epochs(count)
 
     def _epochs(self, count: int | None) -> Iterator[int]:

@@ -139,6 +139,16 @@ class Feeds:
                 raise RuntimeError(f"after a restart, epoch {self.position.at} makes fewer loaders "
                                    "than at first. Name what decides that in state=.")
 
+    @property
+    def is_epoch_trained(self) -> bool:
+        return self._start.is_epoch_trained
+
+    def no_batches(self, source: object) -> Generator[Any, None, None]:
+        """The loop of an epoch that is trained. It begins no pass, so none counts or has a rest."""
+        self.settle(source)
+        self.ended(source)
+        yield from ()
+
     def boundary(self, source: object) -> None:
         """A batch is about to be taken."""
         if source is self._lead and self.position.kind == EPOCHS:
@@ -233,6 +243,9 @@ class Feeds:
     def _own(self, batches: Iterable[Batch]) -> Generator[Batch, None, None]:
         loaders, source = self.loaders, object()
         self.opened(source)
+        if self.is_epoch_trained:
+            yield from self.no_batches(source)
+            return
         self.settle(source)
         name = loaders.admit_own(batches)
         iterator = _reopen(batches) if name in loaders.open_batches else iter(batches)
@@ -574,6 +587,8 @@ class RunLoader(Loader):
         if not early:
             self._feeds.opened(self)
         self._doubt = ""
+        if self._feeds.is_epoch_trained:
+            return _Batches(self._feeds.no_batches(self), self)
         return _Batches(self._counted(super().__iter__(), early), self)
 
     def _counted(self, batches: Iterator[Batch], early: bool) -> Generator[Batch, None, None]:

@@ -38,6 +38,16 @@ class Migration(Start):
         self._is_loaded = False
         position.begin_first_loop_at(step=self.step, epoch=self.epoch)
 
+    def expect_epochs(self, count: int) -> None:
+        """A checkpoint at the end of an epoch came before the code behind the inner loop."""
+        if not self._fraction and 0 < self.epoch <= count:
+            self._position.begin_first_loop_at(step=self.step, epoch=self.epoch - 1)
+
+    @property
+    def is_epoch_trained(self) -> bool:
+        position = self._position
+        return position.loop == 1 and position.kind == EPOCHS and position.at < self.epoch
+
     def loop_begins(self, count: int | None, at: int) -> None:
         if self._is_loaded:
             return
@@ -51,14 +61,14 @@ class Migration(Start):
             saved.fill_optimizer(optimizer, inventory)
             if self._outer:
                 saved.fill_outer(self._outer, inventory)
-        if not self._fraction:
-            self._end_epoch_of_schedules()
         if self._position.kind == EPOCHS:
             for loader in self._loaders:
                 loader.begin_at(self.epoch, {})
+        elif not self._fraction:
+            self._end_epoch_of_schedules()
 
     def _end_epoch_of_schedules(self) -> None:
-        """Steps each scheduler that counts epochs, since an epoch's checkpoint came before that."""
+        """Steps each scheduler that counts epochs. A loop over steps has no epoch to repeat."""
         for each in schedulers.find(self._named.values()):
             if each.made == self.epoch - 1:
                 each.step_to(self.epoch)

@@ -37,6 +37,14 @@ class Start:
     resumed = False
     repeats = False     # the site goes on from its own seal, without a meeting
 
+    @property
+    def is_epoch_trained(self) -> bool:
+        """Whether the present epoch comes without batches, only for the code around them."""
+        return False
+
+    def expect_epochs(self, count: int) -> None:
+        """The script itself, and no framework, is about to loop over epochs."""
+
     def loop_begins(self, count: int | None, at: int) -> None:
         """Collective. The script enters a loop that is not skipped, at the index `at`."""
 
