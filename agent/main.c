@@ -156,7 +156,8 @@ static int open_spare(struct agent *a, struct err *err)
 {
     struct children *c = &a->children;
     struct rank_place first = {0};
-    const char *wish = getenv("VIADUCT_SPARE"); /* the parent of an unchanged program reads it too */
+    /* The parent of an unchanged program reads it too. */
+    const char *wish = getenv("VIADUCT_SPARE");
     if (wish && strcmp(wish, "off") == 0)
         return 0;
     if (wish && *wish && strcmp(wish, "auto") != 0)
