@@ -20,6 +20,9 @@ LIBRARIES = {
                    "atexit.register(print, 'exit of late')",
     "big/handles.py": "import signal; signal.signal(signal.SIGTERM, print)",
     "big/logs.py": "import logging; logging.basicConfig()",
+    "big/thread.py": "import threading, time\n"
+                     "threading.Thread(target=time.sleep, args=[9], daemon=True).start()",
+    "big/tables.py": "import pyarrow",
     "big/plugin.py": "import mine",
     "untested.py": "import big; big.IS_PATCHED = True",
 }
@@ -125,10 +128,21 @@ def test_a_fork_gives_up_if_the_program_has_prepared_the_import(fork, script, wh
 
 @pytest.mark.parametrize("module, why", [
     ("big.handles", "sets a signal handler"), ("big.logs", "or the output"),
-    ("big.plugin", "mine.py, which is not installed")])
+    ("big.thread", "starts a thread"), ("big.plugin", "mine.py, which is not installed")])
 def test_an_import_with_other_effects_is_unfit(fork, module, why):
     text = fork("", [("big", 0), (module, 0)])
     assert f"UnfitImport: `import {module}`" in text and why in text
+
+
+def test_the_allocator_of_pyarrow_works_in_a_fork(fork):
+    assert fork("""
+        if not (pid := os.fork()):
+            from big.tables import pyarrow
+            pool = pyarrow.jemalloc_memory_pool()
+            print(sum(pyarrow.allocate_buffer(1 << 20, pool).size for _ in range(64)) >> 20)
+            os._exit(0)
+        os.waitpid(pid, 0)
+    """, [("big", 0), ("big.tables", 0)]) == "64\n"
 
 
 def test_an_untested_library_is_left_to_the_fork(fork):

@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import contextlib
+import glob
 import mmap
 import os
 import random
@@ -111,15 +112,24 @@ def _generator_states() -> dict[str, object]:
     return states
 
 
+def _count_threads() -> int:
+    """Leaves out the thread of pyarrow's allocator, whose work a fork does by itself."""
+    count = 0
+    for name in glob.glob("/proc/self/task/*/comm"):
+        with contextlib.suppress(OSError), open(name, "rb") as file:
+            count += file.read() != b"jemalloc_bg_thd\n"
+    return count
+
+
 def _has_lasting_threads() -> bool:
     """Pools that are safe to fork, such as OpenBLAS's, end their threads at a fork."""
-    if len(os.listdir("/proc/self/task")) == 1:
+    if _count_threads() == 1:
         return False
     child = os.fork()
     if child == 0:
         os._exit(0)
     os.waitpid(child, 0)
-    return len(os.listdir("/proc/self/task")) > 1
+    return _count_threads() > 1
 
 
 def run_checked(statement: str, files: set[str]) -> set[str]:

@@ -53,7 +53,8 @@ def own_modules() -> Modules:
     for name, module in sys.modules.copy().items():
         path = file_of(module)
         # multiprocessing gives the script that second name.
-        if name == "__mp_main__" or not path.endswith(".py") or _NOT_OWN.search(path):
+        if name == "__mp_main__" or not path.endswith(".py") or _NOT_OWN.search(path) or (
+                path.startswith(_LIBRARIES)):
             continue
         with contextlib.suppress(OSError):
             real = os.path.realpath(path)
