@@ -298,7 +298,7 @@ def write_file(path, value):
     ("prep.json", {"time_mean": 0.5, "x_mean": 1.5, "reward_mean": 0.5, "seed": 1},
      {"prep.time_mean": 0.5, "prep.x_mean": 1.5}),
     ("platt.json", {"alpha": 0.5, "beta": 0.5}, None),
-    ("platt.json", {"a": 0.5, "b": 0.5, "seed": 1}, None),
+    ("platt.json", {"a": 0.5, "b": 0.5, "n": 1000, "classes": 10, "seed": 1}, None),
     ("platt.json", {"a": 0.5, "val_loss": 0.5}, None),
     ("prep.json", {"lo": [0.5, 1.5], "seed": 1}, None),
     ("salaries.json", {"alice": 5.5}, None), ("salaries_norm.json", {"alice": 0.5}, None),

@@ -113,9 +113,11 @@ def _is_report(named: Mapping[str, Tensor]) -> bool:
 
     A calibration may also note its seed or its loss.
     """
-    unknown = [name for name, each in named.items() if not each.shape and _is_unknown(name, each)
-               and not words.shows_report(name) and not words.is_statistic(name)]
-    return any(map(words.shows_report, named)) and 2 * len(unknown) < len(named)
+    records = {name for name in named
+               if words.shows_report(name) or words.is_of_training(name) or words.is_numbered(name)}
+    unknown = [name for name, each in named.items() if name not in records and not each.shape
+               and _is_unknown(name, each) and not words.is_statistic(name)]
+    return any(map(words.shows_report, named)) and len(unknown) < len(records)
 
 
 def of_file(stem: str, found: Collection[Group], own: Shapes,
