@@ -2,6 +2,7 @@
 
 Each test has small libraries of its own, and runs in a new interpreter.
 """
+import random
 import subprocess
 import sys
 import textwrap
@@ -22,6 +23,7 @@ LIBRARIES = {
     "big/logs.py": "import logging; logging.basicConfig()",
     "big/thread.py": "import threading, time\n"
                      "threading.Thread(target=time.sleep, args=[9], daemon=True).start()",
+    "big/dice.py": "import random; FREE, FIXED = random.Random(), random.Random(1)",
     "big/tables.py": "import pyarrow",
     "big/plugin.py": "import mine",
     "untested.py": "import big; big.IS_PATCHED = True",
@@ -143,6 +145,20 @@ def test_the_allocator_of_pyarrow_works_in_a_fork(fork):
             os._exit(0)
         os.waitpid(pid, 0)
     """, [("big", 0), ("big.tables", 0)]) == "64\n"
+
+
+def test_forks_share_only_the_generators_that_have_a_given_seed(fork):
+    first, second = map(str.split, fork("""
+        from viaduct.spare import rank
+        for _ in range(2):
+            if not (pid := os.fork()):
+                rank.reseed()
+                from big import dice
+                print(dice.FREE.random(), dice.FIXED.random())
+                os._exit(0)
+            os.waitpid(pid, 0)
+    """, [("big", 0), ("big.dice", 0)]).splitlines())
+    assert first[0] != second[0] and first[1] == second[1] == str(random.Random(1).random())
 
 
 def test_an_untested_library_is_left_to_the_fork(fork):

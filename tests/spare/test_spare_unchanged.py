@@ -131,6 +131,18 @@ def test_a_variable_that_changes_in_each_start_costs_one_restart(workspace):
 
 
 @pytest.mark.full
+def test_an_error_that_only_forks_have_ends_no_run(workspace):
+    world = Warm(workspace, ranks=(1,))
+    world.script.write_text(PROGRAM.replace("# before the optimizer",
+                                            "assert not facts['is_fork']"))
+    run = world.start()
+    world.warm(count=1)
+    assert not world.after_kill()["is_fork"]
+    assert world.output("a").count("its last start has ended before a step") == 1
+    world.finish(run)
+
+
+@pytest.mark.full
 def test_another_world_size_reaches_the_program(workspace):
     world = Warm(workspace, hub=True, sync={"between": {"wait": "1s"}})
     run = world.start()

@@ -7,6 +7,7 @@ import mmap
 import os
 import random
 import sys
+import weakref
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
@@ -20,6 +21,8 @@ OWN_HOOK = "/viaduct/world/entry/hook/sitecustomize.py"     # rank.py does its w
 # Those of torchrun's variables that differ between the forks of one spare.
 TORCHRUN_OF_RANKS = {"RANK", "LOCAL_RANK", "ROLE_RANK", "MASTER_ADDR", "MASTER_PORT",
                      "TORCHELASTIC_RESTART_COUNT", "TORCHELASTIC_ERROR_FILE"}
+# The generators of imported libraries that have taken their seed from the system.
+UNSEEDED: weakref.WeakSet[random.Random] = weakref.WeakSet()
 
 
 class UnfitImport(Unfit):
@@ -70,6 +73,23 @@ def _variables_read() -> Iterator[set[str]]:
         yield read
     finally:
         kind.__getitem__, kind.__iter__ = look_up, names_of
+
+
+@contextlib.contextmanager
+def _generators_noted() -> Iterator[None]:
+    """Adds to UNSEEDED. `datasets`, for one, names the files of its cache with such a generator."""
+    kind: Any = random.Random
+    seed = kind.seed
+
+    def noting(self: random.Random, a: object = None, *more: object, **options: object) -> None:
+        (UNSEEDED.add if a is None else UNSEEDED.discard)(self)
+        seed(self, a, *more, **options)
+
+    kind.seed = noting
+    try:
+        yield
+    finally:
+        kind.seed = seed
 
 
 def open_files() -> set[str]:
@@ -136,7 +156,7 @@ def run_checked(statement: str, files: set[str]) -> set[str]:
     """Returns the names of the variables that the statement read."""
     generators = _generator_states()
     try:
-        with _variables_read() as read:
+        with _variables_read() as read, _generators_noted():
             exec(compile(statement, "<script>", "exec", dont_inherit=True), {})
     except (Exception, SystemExit) as why:  # the rank meets it again, and reports it
         raise Unfit(f"raises {type(why).__name__}") from why

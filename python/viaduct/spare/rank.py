@@ -17,7 +17,7 @@ from typing import NamedTuple, NoReturn
 from ..errors import EXIT_AGAIN
 from . import guard, own_code
 from .orders import ROOM
-from .preload import Preloaded, check_rank
+from .preload import UNSEEDED, Preloaded, check_rank
 from .script import COMPILER, Unfit, imports_of
 
 ARGUMENTS_FIELD, ENVIRONMENT_FIELD = 48, 50  # of /proc/PID/stat: where each begins, then ends
@@ -74,6 +74,8 @@ def set_variables(variables: dict[str, str]) -> None:
 
 def reseed() -> None:
     """A fresh interpreter takes its seeds from the system. `random` does so at each fork."""
+    for generator in list(UNSEEDED):
+        generator.seed()
     if "torch" in sys.modules:
         sys.modules["torch"].default_generator.seed()
     if "numpy.random" in sys.modules:

@@ -3,6 +3,7 @@ from __future__ import annotations
 
 import atexit
 import fcntl
+import functools
 import gc
 import importlib
 import json
@@ -10,6 +11,7 @@ import mmap
 import os
 import signal
 import sys
+import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple, NoReturn
@@ -24,6 +26,7 @@ from .command import RECORDS
 
 VETO_BYTES = 8192
 AGAIN = "this rank starts again in a fresh interpreter"
+UNPROVEN = "its last start has ended before a step"
 
 
 class Failure(NamedTuple):
@@ -80,9 +83,16 @@ class Program:
         os.chdir(self._folder)
         os.execve(sys.executable, order.argv, {**order.environment, RECORDS: str(os.getppid())})
 
+    def _prove(self) -> None:
+        if not self._veto.failure().name:
+            self._veto.note(Failure())
+
     def run(self) -> None:
         """Returns when the script has ended."""
         argv, environment = self._order.argv, self._order.environment
+        # Whatever ends this fork before a step may follow from the fork, so no second one tries.
+        self._veto.note(Failure(why=UNPROVEN))
+        channel.AFTER_STEP.append(functools.cache(self._prove))
         self._take_descriptors()
         preload.set_environment(environment)
         rank.set_variables(dict(environment.items() - self._shown.items()))
@@ -91,6 +101,7 @@ class Program:
         sys.argv[:] = argv[1:]
         vars(sys)["orig_argv"] = list(argv)
         rank.reseed()
+        tempfile.tempdir = None     # an import has cached it, perhaps from the script's TMPDIR
         self._hidden.serve(self._give_up)
         atexit.register(gc.unfreeze)    # so that the last collection closes the script's files
         signal.pthread_sigmask(signal.SIG_SETMASK, ())
