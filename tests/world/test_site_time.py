@@ -53,8 +53,11 @@ def test_repeated_steps_do_not_count_and_a_held_machine_counts_from_its_start(wo
     assert a["seconds"] == pytest.approx(report["wall_seconds"], abs=0.5)
     assert a["counted_share"] == pytest.approx(a["counted_seconds"] / a["seconds"], abs=0.001)
     assert 1500 <= b["seconds"] <= 500 + time.time() - began_s
-    assert re.search(rf"steps that count +{100 * a['counted_share']:.0f} % of {a['seconds']:.0f} s "
-                     rf"at a\n +\d % of {b['seconds']:.0f} s at b\n", world.terminal())
+    shown = re.search(rf"steps that count +{100 * a['counted_share']:.0f} % of {a['seconds']:.0f} "
+                      r"s at a\n +\d % of (\d+) s at b\n", world.terminal())
+    assert shown, world.terminal()[-1500:]
+    # The machine is still held, so its time grows until the report's last refresh.
+    assert 1500 <= int(shown[1]) <= b["seconds"]
 
 
 def test_abandoned_steps_do_not_count_before_others_replace_them(workspace):
