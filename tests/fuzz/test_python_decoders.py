@@ -109,8 +109,7 @@ def test_all_sites_draw_one_verdict_from_any_fault_notes(seed: int) -> None:
         norm = dice.choice((0.0, -1.0, 1.0, 4.0, 1e300, math.inf, math.nan))
         told = dice.choice(({}, {"grown": "text"}, {"fault": ["text", dice.random() < 0.5]}))
         told["round"] = [norm, dice.randrange(2), dice.randrange(9)]
-        is_of_release = dice.random() < 0.1     # those tell none of this
-        return notes.Note({"kind": "merge", "step": 8, **({} if is_of_release else told)})
+        return notes.Note({"kind": "merge", "step": 8, **told})
 
     def verdict(site: str, result: Result) -> tuple[object, ...]:
         record = roster.Roster("0/start/a+b+c")

@@ -19,10 +19,12 @@ FOREIGN = {
     # To capture and restore state, and to see which tensors have changed.
     "torch/_C/__init__.pyi": "_current_graph_task_id _version _indices _values _storage_Use_Count",
     "torch/nn/modules/module.py": """_parameters _buffers _modules _non_persistent_buffers_set
-        _call_impl""",
+        _call_impl _forward_hooks _forward_pre_hooks _state_dict_pre_hooks
+        _load_state_dict_pre_hooks _load_state_dict_post_hooks""",
     "torch/distributed/tensor/_api.py": "_local_tensor",
     "torch/amp/grad_scaler.py": "_growth_tracker",
-    "torch/optim/lr_scheduler.py": "_last_lr _step_count _milestones",
+    "torch/optim/lr_scheduler.py": "_last_lr _step_count _milestones _opt_called",
+    "numpy/_core/multiarray.py": "_reconstruct",
     "torch/optim/optimizer.py": "_optimizer_step_post_hooks",
     "torch/storage.py": "_cdata",
     # To act at the end of a backward pass, and to know a step that only fills an optimizer's state.
@@ -94,7 +96,8 @@ FOREIGN = {
     "lightning/pytorch/strategies/strategy.py": "_checkpoint_io _precision_plugin",
 }
 LISTED = {name for names in FOREIGN.values() for name in names.split()}
-MODULES = {"_contextlib", "_functional_collectives"}        # only compared with those of callers
+MODULES = {"_composable", "_core",
+           "_contextlib", "_functional_collectives"}        # only compared with those of callers
 OF_PYTHON = {"_replace", "_asdict", "_fields", "_getframe", "_reconstructor", "_is_owned"}
 # Of longer names.
 PARTS = {"_runtime", "_per_second", "_time", "_degree", "_read_", "_hook", "_fully_shard"}
