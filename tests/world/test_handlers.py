@@ -17,6 +17,7 @@ import harness
 import pytest
 import torch
 from fake import World
+from world import runs
 from world.test_collectives import in_group
 from world.test_stops import SAVE, handler, holding
 
@@ -329,3 +330,35 @@ def test_a_held_handler_saves_although_no_step_comes(workspace):
     world, run, _ = holding(workspace, code, sync={"between": {"mode": "local"}})
     run.terminate()
     assert world.ends(run, 143, "stopped")["checkpoint"]["step"] == 8
+
+
+BROADCASTS = """
+import os, signal, sys, time, torch, torch.distributed as dist
+from pathlib import Path
+
+def on_term(*_):
+    try:
+        dist.broadcast(torch.ones(1), 0)
+    except RuntimeError as error:
+        print(f"the handler has got: {error}")
+    sys.exit(1)
+
+dist.init_process_group("gloo")
+dist.barrier()
+if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+    signal.signal(signal.SIGTERM, on_term)
+    dist.barrier()
+    if dist.get_rank() == 0:
+        os.kill(os.getpid(), signal.SIGKILL)
+    time.sleep(600)
+"""
+
+
+def test_a_handler_does_not_wait_for_a_dead_rank_behind_a_hub(workspace):
+    (script := workspace / "train.py").write_text(BROADCASTS)
+    world = runs.World(workspace, script, hub=True, saves="out", resume_args=[])
+    run = world.start()
+    joins = [world.join(site) for site in "ab"]
+    world.ends(run)
+    assert [each.wait() for each in joins] == [0, 0]
+    assert "the handler has got: " in world.output("b"), world.story()

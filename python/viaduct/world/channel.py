@@ -25,7 +25,8 @@ from . import processes, step_times
 VARIABLE = "VIADUCT_PARENT"     # a folder with SOCKET and COUNTS that only this user can enter
 HAD_NAN = "VIADUCT_HAD_NAN"     # is set if the weights in the save of this start have NaN
 SOCKET, COUNTS = "socket", "counts"
-STEPS, STEPPING_PID, SENT_BYTES, TIMES = range(4)   # the words of COUNTS; a ring begins at the last
+# The words of COUNTS. A ring begins at the last.
+STEPS, STEPPING_PID, SENT_BYTES, IS_OVER, TIMES = range(5)
 COUNTS_BYTES = 8 * TIMES + step_times.RING_BYTES
 AFTER_STEP: list[Callable[[], None]] = []       # stepped() calls these
 
@@ -150,6 +151,11 @@ def steps() -> int:
     That is the step of the copy from which this start went on, plus the calls of stepped() since.
     """
     return _counts()[STEPS]
+
+
+def is_over() -> bool:
+    """Returns whether the parent has given up this start, so that no other site will answer."""
+    return bool(_counts()[IS_OVER])
 
 
 def sent(size_bytes: int) -> None:

@@ -180,6 +180,9 @@ class Member:
         """Ends the program without a save. A framework would take SIGTERM for a request."""
         defers = self.words[words.CAN_SAVE] and self.words[words.TARGET] != words.LEAVE
         self.words[words.HOLDS] = 0     # no further step may come
+        # A server takes a joined rank's death for a pause of its link. So a handler that makes a
+        # collective call, as Lightning's does, would wait for the whole grace.
+        self._counts[channel.IS_OVER] = 1
         self._program.end(0 if defers else grace_s)
 
     def _written(self) -> list[str]:

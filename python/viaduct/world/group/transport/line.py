@@ -8,6 +8,7 @@ import torch
 import torch.distributed as dist
 
 from ....common.messages.mail import ANYONE, COPY, MEASURE, URGENT_BYTES_MAX, Mail, Row, WorldLost
+from ... import channel
 from ..timeouts.limits import Limit, local_steps
 from .members import Members
 from .parcels import new_bytes
@@ -35,6 +36,9 @@ class Line:
         """Returns the limit of a wait for another site, which local steps may have left behind."""
         return limit_s * (1 + local_steps.since(self.met_at))
 
+    def _has_ended(self) -> bool:
+        return self.aborted or channel.is_over()
+
     def _key(self, subject: str) -> bytes:
         return f"{self.members.key}/{subject}".encode()
 
@@ -52,7 +56,7 @@ class Line:
     def hear(self, sender: int, subject: str, limit: Limit = NEVER) -> tuple[int, bytearray]:
         """Waits for one message, and returns its sender and its body."""
         rank = ANYONE if sender == ANYONE else self.members.ranks[sender]
-        while not self.aborted:
+        while not self._has_ended():
             left_s = limit.left_s()
             got = self._mail.take(rank, self._key(subject), min(left_s, SLICE_S))
             if got is not None:
@@ -64,6 +68,8 @@ class Line:
     def _given_up(self, senders: Sequence[int], limit: Limit) -> Exception:
         if self.aborted:
             return dist.DistBackendError("the process group was closed")
+        if channel.is_over():
+            return WorldLost("the run has ended this start of all ranks")
         return Late(f"Timed out after {limit.limit_s:g} s, waiting for "
                     f"{' or '.join(map(self.members.describe, senders))}")
 
@@ -97,7 +103,7 @@ class Line:
         while not self._mail.take_row(ranks[0], row, MEASURE, min(limit.left_s(), SLICE_S)):
             if lost:    # only now, because a sum arrives before the end of a rank that has it
                 raise lost
-            if self.aborted or limit.left_s() == 0:
+            if self._has_ended() or limit.left_s() == 0:
                 raise self._given_up(members, limit)
             try:
                 for rank in ranks:
@@ -112,7 +118,7 @@ class Line:
         limit_s holds for each message, so that a slow link is no error.
         """
         row, limit = self._row(subject, into), Limit(limit_s)
-        while not self.aborted:
+        while not self._has_ended():
             _check_unmoved(into, row.address)
             before, left_s = row.done_bytes, limit.left_s()
             ended = self._mail.take_row(self.members.ranks[sender], row, use, min(left_s, SLICE_S))
