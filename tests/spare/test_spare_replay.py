@@ -24,6 +24,9 @@ LIBRARIES = {
     "big/thread.py": "import threading, time\n"
                      "threading.Thread(target=time.sleep, args=[9], daemon=True).start()",
     "big/dice.py": "import random; FREE, FIXED = random.Random(), random.Random(1)",
+    "big/draws.py": "import random; FIRST = random.getrandbits(24)",
+    "big/seeds.py": "import random; random.seed(1)",
+    "top/__init__.py": "import big, logging; logging.basicConfig()",
     "big/tables.py": "import pyarrow",
     "big/plugin.py": "import mine",
     "untested.py": "import big; big.IS_PATCHED = True",
@@ -33,12 +36,12 @@ import atexit, importlib.util, os, sys, time
 from viaduct import imports, patches
 from viaduct.spare import hidden, preload, record, replay
 sys.path[:0] = ["{folder}/site-packages", "{folder}/own"]
-replay.TESTED = {{"big"}}
+replay.TESTED = {{"big", "top"}}
 began_ns = time.time_ns()
 start, outputs = dict(os.environ), [os.dup(1), os.dup(2)]
 made = replay.Replay(record.Record({modules!r}, [start, {{**start, "BIG_MODE": "fast"}}]))
 try:
-    made.run({also!r}, ())
+    made.run({also!r}, (), {unfit!r})
 finally:
     os.dup2(outputs[0], 1), os.dup2(outputs[1], 2)
 preload.set_environment(start)
@@ -49,8 +52,9 @@ hidden.Hidden(made.steps).serve(lambda name, why: sys.exit(f"gives up at {{name}
 
 @pytest.fixture
 def fork(tmp_path):
-    def run(script, modules=(("big", 0), ("helper", 0), ("big.late", 0)), also=()):
-        source = SPARE.format(folder=tmp_path, modules=modules, also=also) + textwrap.dedent(script)
+    def run(script, modules=(("big", 0), ("helper", 0), ("big.late", 0)), also=(), unfit=()):
+        source = SPARE.format(folder=tmp_path, modules=modules, also=also, unfit=unfit)
+        source += textwrap.dedent(script)
         done = subprocess.run([sys.executable, "-uBc", source], capture_output=True, text=True,
                               env=harness.environment(PYTHONPATH=str(harness.ROOT / "python")),
                               cwd=tmp_path, timeout=60, check=False)
@@ -130,6 +134,7 @@ def test_a_fork_gives_up_if_the_program_has_prepared_the_import(fork, script, wh
 
 @pytest.mark.parametrize("module, why", [
     ("big.handles", "sets a signal handler"), ("big.logs", "or the output"),
+    ("big.seeds", "seeds random numbers"),
     ("big.thread", "starts a thread"), ("big.plugin", "mine.py, which is not installed")])
 def test_an_import_with_other_effects_is_unfit(fork, module, why):
     text = fork("", [("big", 0), (module, 0)])
@@ -159,6 +164,18 @@ def test_forks_share_only_the_generators_that_have_a_given_seed(fork):
             os.waitpid(pid, 0)
     """, [("big", 0), ("big.dice", 0)]).splitlines())
     assert first[0] != second[0] and first[1] == second[1] == str(random.Random(1).random())
+
+
+def test_an_import_may_draw_from_a_generator_that_the_program_has_not_seeded(fork):
+    modules = [("big", 0), ("big.draws", 0)]
+    assert fork("import big.draws; print('is here')", modules) == "is here\n"
+    assert fork("import random; random.seed(0); import big.draws", modules).startswith(
+        "gives up at big.draws: the program uses `random` before")
+
+
+def test_the_libraries_below_an_unfit_one_are_still_imported(fork):
+    assert fork("import top; print([step.name for step in made.steps], top.big.load())",
+                [("top", 0), ("big", 0)], unfit=["top"]) == "['big'] plain\n"
 
 
 def test_an_untested_library_is_left_to_the_fork(fork):

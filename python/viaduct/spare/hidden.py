@@ -9,6 +9,7 @@ import atexit
 import copy
 import importlib.machinery
 import os
+import random
 import sys
 import threading
 from collections import defaultdict
@@ -118,7 +119,7 @@ class Hidden:
 
         give_up: gets the name of an import that would have had another result, and why.
         """
-        self._give_up = give_up
+        self._give_up, self._unseeded = give_up, random.getstate()
         for step in reversed(self._steps):  # nothing may reach a hidden module without an import
             for names, key, old, _ in step.changes:
                 names[key] = old
@@ -154,6 +155,8 @@ class Hidden:
         step = self._steps[index]
         if differing := step.differing(os.environ):
             raise Unfit(f"{min(differing)} has another value at the import of {step.name}")
+        if step.has_drawn and random.getstate() != self._unseeded:
+            raise Unfit(f"the program uses `random` before the import of {step.name} draws from it")
         for each in filter(_Name.is_replaced, self._relied_on[index]):
             raise Unfit(f"the program replaces {each.module}.{each.key} before it imports "
                         f"{step.name}")

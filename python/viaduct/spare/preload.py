@@ -17,6 +17,7 @@ from .script import COMPILER, Imports, Unfit
 # OpenMP's
 BINDING_VARIABLES = ("OMP_PROC_BIND", "OMP_PLACES", "GOMP_CPU_AFFINITY", "KMP_AFFINITY")
 VETO_BYTES = 512
+DRAWS_MAX = 200
 OWN_HOOK = "/viaduct/world/entry/hook/sitecustomize.py"     # rank.py does its work in each fork
 # Those of torchrun's variables that differ between the forks of one spare.
 TORCHRUN_OF_RANKS = {"RANK", "LOCAL_RANK", "ROLE_RANK", "MASTER_ADDR", "MASTER_PORT",
@@ -152,8 +153,22 @@ def _has_lasting_threads() -> bool:
     return _count_threads() > 1
 
 
-def run_checked(statement: str, files: set[str]) -> set[str]:
-    """Returns the names of the variables that the statement read."""
+def _has_only_drawn(before: Any) -> bool:
+    """Returns whether a few draws, and no seed, have led Python's generator from that state."""
+    copy, now = random.Random(), random.getstate()
+    copy.setstate(before)
+    for _ in range(DRAWS_MAX):
+        copy.getrandbits(32)
+        if copy.getstate() == now:
+            return True
+    return False
+
+
+def run_checked(statement: str, files: set[str], may_draw: bool = False) -> set[str]:
+    """Returns the names of the variables that the statement read.
+
+    may_draw: from Python's generator. The caller must then see to it that no fork has seeded it.
+    """
     generators = _generator_states()
     try:
         with _variables_read() as read, _generators_noted():
@@ -168,6 +183,8 @@ def run_checked(statement: str, files: set[str]) -> set[str]:
         raise Unfit("uses a GPU")
     if _has_lasting_threads():
         raise Unfit("starts a thread")
+    if may_draw and _has_only_drawn(generators["random"]):
+        del generators["random"]
     if not generators.items() <= _generator_states().items():
         raise Unfit("draws or seeds random numbers")
     return read

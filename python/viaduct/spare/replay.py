@@ -8,6 +8,7 @@ import contextlib
 import functools
 import logging
 import os
+import random
 import re
 import signal
 import site
@@ -54,6 +55,7 @@ class Step:
     written: dict[str, str]
     read: set[str]
     is_native: bool     # it has loaded a shared library, which may have read any variable
+    has_drawn: bool     # from Python's generator, as `rich` does below Lightning
     exit_handlers: list[Callable[[], object]]
     output: bytes
 
@@ -132,17 +134,23 @@ class Replay:
         self._exit_handlers.append(functools.partial(function, *arguments, **keywords))
         return function
 
-    def run(self, also: Collection[str], ends: Collection[str]) -> None:
+    def run(self, also: Collection[str], ends: Collection[str],
+            unfit: Collection[str] = ()) -> None:
         """Imports the tested libraries and `also`, up to the first of `ends`.
 
+        From a module of `unfit` on, its library counts as untested. Those below it still count.
         Raises preload.UnfitImport with the place of the module in the record.
         """
+        tested = set(TESTED)
         for index, (name, environment) in enumerate(self._record.modules):
             if name in ends:
                 break
             if name in sys.modules:
                 continue
-            if name not in also and name.partition(".")[0] not in TESTED:
+            if name in unfit:
+                tested.discard(name.partition(".")[0])
+                continue
+            if name not in also and name.partition(".")[0] not in tested:
                 self.passed.add(name)
                 continue
             try:
@@ -162,10 +170,11 @@ class Replay:
         known, libraries, settings = set(sys.modules), _shared_libraries(), _process_settings()
         packages = [(names, dict(names)) for step in self.steps
                     for names in map(names_in, step.modules.values()) if "__path__" in names]
+        generator = random.getstate()
         handlers: list[Callable[[], object]] = []
         self._exit_handlers = handlers
         with _missed_packages() as missed:
-            read = preload.run_checked(f"import {name}", self._files)
+            read = preload.run_checked(f"import {name}", self._files, may_draw=True)
         self._exit_handlers = None
         modules = {key: module for key, module in sys.modules.items()
                    if key not in known and key != "__mp_main__" and not _is_standard(key)}
@@ -179,7 +188,8 @@ class Replay:
                    and (old is ABSENT or (callable(old) and callable(new)))]
         written = dict(os.environ.items() - before.items())
         return Step(name, modules, missed - sys.modules.keys(), changes, before, written, read,
-                    libraries != _shared_libraries(), handlers, preload.printed(self._printed))
+                    libraries != _shared_libraries(), generator != random.getstate(), handlers,
+                    preload.printed(self._printed))
 
 
 def _stamp(path: str) -> tuple[int, ...]:

@@ -31,6 +31,7 @@ from .forked import AGAIN, Program, Veto
 NAME = "viaduct-spare"      # run/orphans.c lets a process of that name outlive an `apply`
 LOOK_S = 0.2
 ORDER_S = 5.0
+UNFIT_MAX = 3
 
 
 def _name_process(name: str) -> None:
@@ -56,7 +57,7 @@ class _Spare:
 
     def _import(self) -> list[replay.Step]:
         plan = self._plan
-        record, ends = Record(*plan["record"]), plan["ends"]
+        record, unfit = Record(*plan["record"]), plan.get("unfit", [])
         preload.check_interpreter()
         sys.argv[:] = plan["argv"][1:]
         # A library may look for an optional module, and find one of the user's.
@@ -64,9 +65,12 @@ class _Spare:
         gc.disable()    # imports make little garbage
         imports = replay.Replay(record)
         try:
-            imports.run(set(plan["also"]), [*ends, *plan.get("unfit", ())])
+            imports.run(set(plan["also"]), plan["ends"], unfit)
         except preload.UnfitImport as why:
-            self._begin_again(unfit=[record.modules[why.index][0]],
+            name = record.modules[why.index][0]
+            # Each try costs all imports, so the last one ends before the module.
+            key = "unfit" if len(unfit) < UNFIT_MAX else "ends"
+            self._begin_again(**{key: [*plan.get(key, []), name]},
                               note=f"the spare process has not made all imports, because {why}")
         if early := imports.early():
             self._begin_again(also=[*plan["also"], *early])
