@@ -69,15 +69,11 @@ nav:
       - guide/operate.md
       - guide/model.md
   - Further tasks:
-      - manual/init.md
       - manual/containers.md
-      - manual/folder.md
       - manual/joined-sites.md
       - manual/clusters.md
-      - manual/preemption.md
       - manual/link-tuning.md
       - manual/apply.md
-      - manual/install.md
       - manual/service.md
       - manual/backups.md
       - manual/prune-and-quantize.md
@@ -95,7 +91,7 @@ nav:
       - Notices: manual/notices.md
       - Messages and exit codes: manual/messages.md
       - Python API: manual/python-api.md
-      - Environment variables: manual/environment.md
+      - Variables, extras and build options: manual/environment.md
       - Metrics and report fields: manual/metrics.md
       - Files and formats: manual/file-formats.md
       - File systems: manual/file-systems.md

@@ -58,7 +58,7 @@ def test_the_oldest_supported_versions_pass():
 
 
 def test_the_manual_states_these_versions():
-    page = (ROOT / "docs/manual/install.md").read_text()
+    page = (ROOT / "docs/manual/environment.md").read_text()
     for extra, needs in (("torch", "torch {TORCH}"), ("export", "torch {TORCH_FOR_ONNX}"),
                          ("transformers", "transformers {TRANSFORMERS}")):
         row, = (line for line in page.splitlines() if line.startswith(f"| `{extra}` |"))

@@ -10,7 +10,7 @@ import harness
 import pytest
 from world.runs import World
 
-PAGE = (harness.ROOT / "docs/manual/preemption.md").read_text()
+PAGE = (harness.ROOT / "docs/manual/joined-sites.md").read_text()
 AWS, GOOGLE, AZURE = re.findall(r"^```bash\n(.*?)^```$", PAGE, re.DOTALL | re.MULTILINE)
 # It ends only when the test lets it, as a long save would.
 PROGRAM = """import os, signal, sys, time
