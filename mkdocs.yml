@@ -95,7 +95,6 @@ nav:
       - Metrics and report fields: manual/metrics.md
       - Files and formats: manual/file-formats.md
       - File systems: manual/file-systems.md
-      - Deadlines: manual/deadlines.md
       - Limits: limits.md
       - Benchmarks: benchmarks.md
       - Compatibility: manual/compatibility.md
