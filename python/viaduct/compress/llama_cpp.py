@@ -1,4 +1,8 @@
-"""GGUF through llama.cpp: its converter, its quantizer, and its perplexity as the gate's metric."""
+"""GGUF through llama.cpp: its converter, its quantizer, and its perplexity as the gate's metric.
+
+llama-perplexity cuts the evaluation's text into windows as long as a sample, at most 512 tokens,
+and scores the second half of each window.
+"""
 from __future__ import annotations
 
 import functools

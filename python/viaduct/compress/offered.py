@@ -1,4 +1,8 @@
-"""Evaluation data that an adapter has found in its trainer (integrations/export_defaults.py)."""
+"""Evaluation data that an adapter has found in its trainer (integrations/export_defaults.py).
+
+With `data.sources` an adapter offers none, because the export publishes its samples. Of TRL's
+trainers only SFTTrainer offers data, because perplexity is not what the others improve.
+"""
 from __future__ import annotations
 
 from collections.abc import Iterable

@@ -3,6 +3,10 @@
 A trace follows one path through the model's code, and notes the conditions on sizes that led
 there. A size counts as right if it meets them all, or if the file was compared with the model at
 that very size. Samples of the former are compared too, because code can tell that it is traced.
+
+Samples alone would miss a branch that begins at 5,000 tokens. The conditions alone would refuse a
+single token for most transformers. Each axis gets one range with a step, because a card can state
+that in a few words.
 """
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""How fast a candidate is on one thread, so that the run page can show them side by side."""
+"""How fast a candidate is on one thread, so that the run page can show them side by side.
+
+The speed decides nothing. Otherwise the load of the exporting machine would choose which file
+becomes a version.
+"""
 from __future__ import annotations
 
 import time

@@ -1,4 +1,8 @@
-"""viaduct.Sources: stands for data.sources where a framework wants one training set."""
+"""viaduct.Sources: stands for data.sources where a framework wants one training set.
+
+A Trainer's evaluation is not divided among the sites. It gathers predictions and labels, and
+nothing shows whether its data are restricted.
+"""
 from __future__ import annotations
 
 import itertools

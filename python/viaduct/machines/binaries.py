@@ -1,4 +1,8 @@
-"""Makes programs of this machine run on another one, which has none of their libraries."""
+"""Makes programs of this machine run on another one, which has none of their libraries.
+
+A wheel from an index could be another build, and a clone has none. patchelf gives the libraries
+names of their own, because Python loads OpenSSL too.
+"""
 from __future__ import annotations
 
 import hashlib

@@ -1,4 +1,8 @@
-"""When a site gets a machine, and when the machine goes. Pure."""
+"""When a site gets a machine, and when the machine goes. Pure.
+
+A machine is started only while the run is live, because a Slurm job may wait for days. Nobody can
+ask a lost machine, so it is judged by the run's last status.
+"""
 from __future__ import annotations
 
 import enum

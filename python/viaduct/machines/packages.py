@@ -1,4 +1,9 @@
-"""What the Python of the ranks has: installed packages, and the user's own ones."""
+"""What the Python of the ranks has: installed packages, and the user's own ones.
+
+The whole environment does not travel, because a rented machine downloads gigabytes much faster than
+a lab uploads them. The machine builds nothing: it has no compiler, and the user's own build is the
+one that must match.
+"""
 from __future__ import annotations
 
 import base64

@@ -1,4 +1,9 @@
-"""Takes a machine from an empty home to a folder in which `viaduct join` can run."""
+"""Takes a machine from an empty home to a folder in which `viaduct join` can run.
+
+Each folder that several runs share is named by a hash of its content, and gets a mark when it is
+whole. A run has its own working folder, with hard links to the inputs. So a second run transfers
+nothing, and finds no save of the first.
+"""
 from __future__ import annotations
 
 import io

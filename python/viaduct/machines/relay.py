@@ -1,5 +1,9 @@
 """The background process of a run. It may be killed at any moment: the next one finds all that it
-needs in RUN/state/machines, and the sites go on meanwhile."""
+needs in RUN/state/machines, and the sites go on meanwhile.
+
+It is a process of its own, because it must outlive a killed run, an `apply` and a Slurm job. Each
+command of the user replaces it, so it has the present keys and variables.
+"""
 from __future__ import annotations
 
 import contextlib

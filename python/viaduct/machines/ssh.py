@@ -1,4 +1,9 @@
-"""Drives OpenSSH: the connections to one host, and all that travels over them."""
+"""Drives OpenSSH: the connections to one host, and all that travels over them.
+
+An SSH channel has a window of 2 MiB, which allows 170 Mbit/s at a round trip of 100 ms. So there
+are several connections. The forwards are added to an open connection. Only so can Viaduct drop the
+forwards of the user's configuration, and follow a requeued job without a new login.
+"""
 from __future__ import annotations
 
 import contextlib

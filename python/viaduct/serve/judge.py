@@ -1,4 +1,8 @@
-"""The decisions about a version in a server. No I/O."""
+"""The decisions about a version in a server. No I/O.
+
+A replay has few samples, so it fails only if the difference is statistically significant. A canary
+counts as slow only after two measurements, because one stall delays all open requests.
+"""
 from __future__ import annotations
 
 import math

@@ -2,6 +2,9 @@
 
 Each file has one writer, which renews it all the time. An old file means a dead writer. So a
 rollout that is killed leaves no canary behind.
+
+The registry is the only truth about the champion. A canary is no alias there, because an alias
+would outlive a killed rollout.
 """
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The process that clients connect to: Traefik if the PATH has it, or else the built-in proxy."""
+"""The process that clients connect to: Traefik if the PATH has it, or else the built-in proxy.
+
+nginx is not used, because a reload closes the idle connections of clients, and its free edition has
+no metrics per server. The built-in proxy and servers imitate the programs, so one supervisor, one
+replay and one judge serve both.
+"""
 from __future__ import annotations
 
 import json

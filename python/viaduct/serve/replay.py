@@ -1,4 +1,9 @@
-"""Sends a stored evaluation to a running server, and scores the answers."""
+"""Sends a stored evaluation to a running server, and scores the answers.
+
+A language model gets text, so a wrong tokenizer shows. llama.cpp reports probabilities of generated
+tokens only. So the replay forces each token with a bias, and reads its probability from before the
+bias.
+"""
 from __future__ import annotations
 
 import json

@@ -1,6 +1,10 @@
 """The routes of either proxy, and Traefik's configuration for them. No I/O.
 
 Traefik swaps its routes without closing a connection, so no client loses a request.
+
+The proxy repeats a canary's failed request at the champion, and holds its body in memory for that.
+It opens one connection per request, so a server without connections has no unanswered request, and
+can end. A replay has its own routes, so it does not count as traffic.
 """
 from __future__ import annotations
 

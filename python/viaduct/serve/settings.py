@@ -1,4 +1,8 @@
-"""The section `serve` of a spec. jobs/keys.c has checked the values."""
+"""The section `serve` of a spec. jobs/keys.c has checked the values.
+
+These settings are not in the registry's own manifests, because replicas change more often than
+versions, and belong in the user's repository.
+"""
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence

@@ -1,6 +1,10 @@
 """`viaduct models serve`: one server per version in use, behind one proxy.
 
 The loop owns all state. Slow work runs in threads, and the loop collects their results.
+
+A version that crashes cannot harm the champion, at the price of memory for two versions. The
+previous champion stays loaded, so a rollback only changes a route. Triton's poll mode cannot
+replace this: it reports no failed load, and cannot split traffic.
 """
 from __future__ import annotations
 

@@ -2,6 +2,10 @@
 
 export() of export.script names the task, and the teacher is the save that the first run exported.
 This is the only module that uses both viaduct.world and viaduct.loop, so nothing imports it.
+
+export() runs without RANK and WORLD_SIZE, and with the same seed in all ranks. The loader divides
+the data, so a part that export() had taken would be divided again. The ranks import the program's
+modules from the run's version, because an edit during the training must not change the teacher.
 """
 from __future__ import annotations
 

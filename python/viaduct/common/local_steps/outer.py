@@ -2,6 +2,10 @@
 
 Each site trains by itself, and an outer optimizer applies the mean change. This is DiLoCo
 (arXiv:2311.08105). All sites make the same outer step, with Nesterov momentum.
+
+A merge rounds the common weights to store them in 16-bit weights, and a site's next change is
+measured from the rounded values. Otherwise the next round would undo each mean change below half of
+the weights' resolution.
 """
 from __future__ import annotations
 

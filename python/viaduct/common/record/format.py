@@ -1,4 +1,8 @@
-"""The record as plain data. docs/manual/file-formats.md has the format."""
+"""The record as plain data. docs/manual/file-formats.md has the format.
+
+The record has shapes, settings and hashes, and no outputs. A forward pass needs samples and
+collectives, and can change the training.
+"""
 from __future__ import annotations
 
 import json

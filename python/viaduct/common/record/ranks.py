@@ -1,4 +1,11 @@
-"""Joins the records of all ranks into the models that trained at the step of a save."""
+"""Joins the records of all ranks into the models that trained at the step of a save.
+
+Each rank hashes only its own shards, and the export adds the hashes. A save may be the work of one
+rank, so a collective could hang.
+
+Ranks are replicas if a sample of their weights is equal at the first step or at the last save. The
+stages of a pipeline can have equal names and shapes.
+"""
 from __future__ import annotations
 
 import math

@@ -1,4 +1,8 @@
-"""Which settings may be recorded, which the export takes over, and which must agree."""
+"""Which settings may be recorded, which the export takes over, and which must agree.
+
+Settings that name code, files or repositories are left out when the record is written, and again
+when it is read. A record may come from another site.
+"""
 from __future__ import annotations
 
 import functools

@@ -1,6 +1,8 @@
 """bf16, int8 and int4 in torch operations, with the bytes of base/encoding.c on any device.
 
 Each float operation here rounds once, as IEEE 754 prescribes. None waits for the device.
+
+Kernels in Triton or CUDA would need a compiler on the user's machine, and a GPU for their tests.
 """
 from __future__ import annotations
 

@@ -1,7 +1,10 @@
-"""Tells from a twin's changes how the script makes it. docs/design/merges.md has the reasons.
+"""Tells from a twin's changes how the script makes it.
 
 A snapshot has the bits that its source had after some step. Each element of an average lies between
 its old value and those that its weight has had since. A step only queues a few small copies.
+
+Best weights and class centers are twins too, and their mean would be wrong. So a twin is merged
+only with this evidence.
 """
 from __future__ import annotations
 

@@ -2,6 +2,13 @@
 
 It answers each round at once with a note, and so gets each sum. It keeps the merges until a
 checkpoint, the base, has come. Then it repeats their outer steps, and asks for a meeting.
+
+After a rollback, or a round that may be void, the site asks for a new base, because the old one's
+moments may hold the spike.
+
+The servers keep no rounds for it, because those would need their own encryption, limits and
+replicas. The site does not enter with an empty optimizer and a first round without weight. That
+round's samples would be lost, and some optimizers hold weights of their own.
 """
 from __future__ import annotations
 

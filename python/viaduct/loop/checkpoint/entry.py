@@ -3,6 +3,9 @@
 The weights and the outer state are the follower's own, where their hashes equal the donor's. The
 usual moments of optimizers come from the base, as do frozen parameters that have not changed.
 stand_ins.py adds to both parts. All else is the rest, which crosses in one note.
+
+A moving average is part of the rest. One from the base would miss rounds, and still count in the
+final mean.
 """
 from __future__ import annotations
 

@@ -3,6 +3,9 @@
 The first ranks of the two sites talk through the relay of the parameter servers. A site asks in its
 notes, for as long as it wants the answer. So a broken transfer needs only a new ticket.
 It goes on where it broke, if the donor still has those files.
+
+The relay already reaches sites that nobody can dial, and checks their certificates. A store is only
+the second choice, because the same upload must end before the download begins.
 """
 from __future__ import annotations
 

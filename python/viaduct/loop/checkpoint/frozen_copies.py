@@ -2,6 +2,9 @@
 
 No thread reads them from the model beside the script, which may change or free them at any time.
 But they have the values of the start, so one copy serves all checkpoints of a process.
+
+The copy is made at the first checkpoint, and not at the start, where each restart would wait for
+it.
 """
 from __future__ import annotations
 

@@ -1,4 +1,11 @@
-"""Keeps a site's states: which slot takes the next seal, and which seal becomes a checkpoint."""
+"""Keeps a site's states: which slot takes the next seal, and which seal becomes a checkpoint.
+
+On a slow disk, a rank waits rather than skip a checkpoint by steps. A failure would otherwise cost
+more steps than `checkpoint.every` allows.
+
+With local steps, the seal of a stop lies before a merge, and a periodic checkpoint of that step
+lies after it. The later one stays, because other sites and the stores may have only that one.
+"""
 from __future__ import annotations
 
 import contextlib

@@ -1,4 +1,13 @@
-"""How many steps lie between two seals of a run with GPUs. Pure; stepping/pace.py measures."""
+"""How many steps lie between two seals of a run with GPUs. Pure; stepping/pace.py measures.
+
+The interval is limited, because a restart repeats its steps, and each synchronous step adds its sum
+to the journal. The first seals of a process come in each step: they measure the cost, and show the
+coordinator that a restarted site makes progress. So does the seal after a loss that is not finite,
+because the coordinator counts such steps by their seals.
+
+All sites have one interval. With one for each, they would have no seal in common when all servers
+die.
+"""
 from __future__ import annotations
 
 import math

@@ -2,6 +2,9 @@
 
 Named state is part of each checkpoint, and gathered values and the names of metrics reach all
 sites. This guards against accidents. A script that wants to can always encode data as numbers.
+
+It does not search errors and state for samples, because a sample has too many forms, such as
+tokens, crops and escapes.
 """
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 Such parts may have the names and shapes of replicas. But they must exchange activations, and
 replicas need not. So this watches the script's own calls until the first run.average().
+
+Different first weights alone prove nothing. Right scripts seed each rank apart, or load weights
+only on rank 0. Stages that are built with one seed have equal weights.
 """
 from __future__ import annotations
 

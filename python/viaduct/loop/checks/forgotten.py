@@ -1,6 +1,9 @@
 """Names what a restart has begun again: the script's values that change and that no seal has.
 
 Only a restarted process looks, so an undisturbed run pays nothing, and no value leaves the rank.
+
+Each step would pay for a fingerprint of all variables in each seal. Viaduct does not restore the
+variables either, because nothing shows whether a flag describes the training or this process.
 """
 from __future__ import annotations
 

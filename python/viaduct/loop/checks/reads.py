@@ -2,6 +2,9 @@
 
 That needs a process on each node, because the library would record its reads as the rank's. The
 sites restart one by one, so their notes name their starts, and each change brings new watchers.
+
+Local sites share a disk, so they compare nothing. A script lists its folders before it has a link,
+so the sites cannot agree on an order.
 """
 from __future__ import annotations
 

@@ -1,6 +1,10 @@
 """A rank under `viaduct rehearse`: it writes down what each step sees, dies once, and halts.
 
 A trace has one JSON line for each group of values. cli/rehearsal/rehearse_trace.c compares them.
+
+Many GPU kernels add in a varying order, so a rehearsal asks PyTorch for deterministic ones. It
+seals each step, because a seal that comes by time could lie before all state that the script
+forgot.
 """
 from __future__ import annotations
 

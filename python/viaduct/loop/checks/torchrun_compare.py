@@ -2,6 +2,9 @@
 
 Settings, weights and gradients decide. Inputs and losses may differ without harm, so they are named
 only as the cause of other gradients.
+
+A gradient's error is relative to at least a part of the whole gradient's norm. The gradient of a
+bias before batch norm, for example, consists only of rounding errors.
 """
 from __future__ import annotations
 

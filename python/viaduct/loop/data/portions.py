@@ -2,6 +2,11 @@
 
 A portion is what each reader of a site takes in one turn: a batch size and a count of batches. The
 counts have no common divisor, so a step is one turn or several.
+
+A script does not declare its accumulation. So the first step deals the samples as if all sites were
+equal, and its notes show the portions. A site scales its sum before the servers add it, so that
+exchange is repeated if the portions are new. Equal sites never repeat an exchange, and their weight
+stays exactly 1.
 """
 from __future__ import annotations
 

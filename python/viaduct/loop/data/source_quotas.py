@@ -2,6 +2,10 @@
 
 Every rank has the same batch size. A site's part says which fraction of its batch comes from each
 source, and how much each of its ranks weighs. The weights are 1 wherever the shares allow that.
+
+A site with a large share gets a weight instead of larger batches, which may not fit its GPUs. The
+expected gradient is the same. A site's ranks have one weight, because FSDP adds up their gradients
+before run.average().
 """
 from __future__ import annotations
 

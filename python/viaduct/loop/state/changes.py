@@ -2,6 +2,9 @@
 
 Each value has three forms: the first one of the saved run, the saved one, and the script's. If the
 first two are equal, the loop never changed the value, and the script's can replace it.
+
+Not each new first value counts, or a time or a drawn number in `state` would change with each
+resume.
 """
 from __future__ import annotations
 

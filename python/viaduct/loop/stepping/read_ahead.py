@@ -1,6 +1,10 @@
 """Finds batches that a wrapper of the script holds between two steps. Pure.
 
 Such a wrapper takes more batches before its first backward pass than in any later step.
+
+The seal keeps the indices of these batches, because a checkpoint must not contain samples. A loop
+that skips its first batch looks the same. So batches count only if they come through a function
+that has returned before run.average().
 """
 from __future__ import annotations
 

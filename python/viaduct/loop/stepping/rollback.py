@@ -2,6 +2,11 @@
 
 The script does not notice. Its steps, schedules and loaders go on, so the batches in between are
 skipped. The copies are part of each seal, and an exchange decides, so a kill changes no bit.
+
+A return to a checkpoint would make the result depend on time, kills and pruning, which decide which
+ones exist. The step does not go back, because epochs and the counters of frameworks tie it to the
+data. The copies include the optimizers, because a spike inflates Adam's second moments for
+thousands of steps.
 """
 from __future__ import annotations
 

@@ -1,6 +1,13 @@
 """Where a schedule must stand, so that it ends with the samples. Pure.
 
-docs/design/schedules.md has the reasons. A place is a number of epochs, with a fraction by samples.
+A place is a number of epochs, with a fraction by samples.
+
+Before the loop, every length is that of the whole spec, so all sites and restarts make the same
+schedule. To wait for all sites instead would defeat a hub, whose sites come from a queue.
+
+An epoch with a fixed number of steps would omit the samples of an absent site. Larger batches at
+the remaining sites may not fit their GPUs. A resume does not keep the first start's lengths,
+because a script that halves its ranks often doubles its accumulation.
 """
 from __future__ import annotations
 

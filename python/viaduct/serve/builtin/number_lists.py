@@ -1,4 +1,8 @@
-"""Parses the floats of a JSON request straight into arrays, without an object for each. No I/O."""
+"""Parses the floats of a JSON request straight into arrays, without an object for each. No I/O.
+
+One Python object per number would take a fifth of the time of a small CNN. A request of an unusual
+form goes to orjson, which gives the messages.
+"""
 from __future__ import annotations
 
 from typing import Any

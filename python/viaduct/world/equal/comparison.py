@@ -1,4 +1,9 @@
-"""Asks the other sites about each file that this site reads. It runs in the site's first parent."""
+"""Asks the other sites about each file that this site reads. It runs in the site's first parent.
+
+The comparison takes a small share of a node's cores, because an epoch must not become slower. The
+end of a run waits for each input's first digest, so that a short run cannot escape the comparison.
+It waits for only a part of the others, or a trial with a terabyte of data would wait for hours.
+"""
 from __future__ import annotations
 
 import functools

@@ -1,4 +1,15 @@
-"""Decides what a difference between two sites means, and puts it into words. Pure."""
+"""Decides what a difference between two sites means, and puts it into words. Pure.
+
+A file that each site writes and reads before the first step is an input. A shared disk would give
+all ranks one file, which matters for a random split. Later files are outputs, which must not stop a
+run at night.
+
+A missing file stops the run only if the miss was an open, or if another rank than rank 0 reads the
+file. All ranks often ask whether a file exists, and only rank 0 then reads it.
+
+A write at one site counts only if another site reads the path afterwards, because all ranks often
+read a file that rank 0 updates later.
+"""
 from __future__ import annotations
 
 import json

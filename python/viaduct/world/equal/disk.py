@@ -1,4 +1,12 @@
-"""A site's files, and what its ranks have done with them. The site's first parent keeps this."""
+"""A site's files, and what its ranks have done with them. The site's first parent keeps this.
+
+A record has a stamp of the file's size and time. A read with a new stamp is compared again, and
+counts as a write of this site. After an edit of a module, only a read of its `.pyc` file counts,
+because a warning or a traceback reads the source too.
+
+If a rank's stamp differs from that of its site's first node, the two nodes compare their first
+digests. A node may have its own disk. Nodes with a shared disk read nothing twice.
+"""
 from __future__ import annotations
 
 import contextlib

@@ -1,4 +1,7 @@
-"""Carries probes between the sites' counterparts, beside the program's calls. No torch."""
+"""Carries probes between the sites' counterparts, beside the program's calls. No torch.
+
+A collective would hang when the ranks make different numbers of steps.
+"""
 from __future__ import annotations
 
 import contextlib

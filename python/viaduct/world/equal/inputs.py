@@ -1,4 +1,9 @@
-"""What a rank's parent does about its program's inputs. No torch."""
+"""What a rank's parent does about its program's inputs. No torch.
+
+If the program fails, the error names the paths that a site has looked for in vain and that another
+site has. The run still restarts, because libraries report a missing file in their own words, and
+the cause is only a guess.
+"""
 from __future__ import annotations
 
 import contextlib

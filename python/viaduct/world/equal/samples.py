@@ -1,4 +1,8 @@
-"""Takes a few elements of weights and gradients, without a wait for a GPU. Not run on a GPU."""
+"""Takes a few elements of weights and gradients, without a wait for a GPU. Not run on a GPU.
+
+A hash would not do, because other hardware may round the optimizer's step differently. Only the
+size of a difference distinguishes rounding from another learning rate.
+"""
 from __future__ import annotations
 
 import zlib

@@ -1,4 +1,9 @@
-"""The records of preload/reads.c: what one rank's processes read, write and miss. No torch."""
+"""The records of preload/reads.c: what one rank's processes read, write and miss. No torch.
+
+The sites compare what the ranks open, and guess no path from names, because programs compute their
+paths and import modules late. A first open costs one append, and a further open only a look into a
+shared table.
+"""
 from __future__ import annotations
 
 import mmap

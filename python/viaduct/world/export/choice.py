@@ -1,4 +1,11 @@
-"""Which files of a program's folder are its trained model."""
+"""Which files of a program's folder are its trained model.
+
+The export prefers safetensors to pickles. It stops if the folder has a newer model, as a pickle or
+in a format that it cannot read. Programs save pickles to resume, and safetensors to publish.
+
+Different pickled models of one step are an error, whatever their paths. Equal ones count as one. A
+wrong guess between the last weights, the best ones and an average would look right.
+"""
 from __future__ import annotations
 
 import contextlib

@@ -1,4 +1,8 @@
-"""Refuses a choice of weights if the user may have meant another save, or a part may be lost."""
+"""Refuses a choice of weights if the user may have meant another save, or a part may be lost.
+
+The shards that are left of a save look like a smaller model. So a save that lists no parts needs a
+file from each rank, the record or the given model.
+"""
 from __future__ import annotations
 
 import contextlib

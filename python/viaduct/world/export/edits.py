@@ -1,4 +1,9 @@
-"""What the export does about files that have changed since the run's version."""
+"""What the export does about files that have changed since the run's version.
+
+The run's own export reads the version, and `viaduct export` reads the disk. Nobody watches the
+first, and an edited `forward` would still load the weights. A person starts the second in order to
+mend an export.
+"""
 from __future__ import annotations
 
 import contextlib

@@ -2,6 +2,9 @@
 
 A final save may be the last thing that a model lives to see, so the record is taken while the
 program writes. Nothing here calls a collective, and no error reaches the program.
+
+An error only ends the recording, with the notice `no_record`, because the training is worth more
+than the comparison.
 """
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
 """Compares an export with the record of the model that trained. It needs PyTorch only for a module.
+
+The gate compares each file with the model that the export has loaded. It cannot see that this is
+another model than the one that trained.
+
+Any state of the save's step may match. Programs save an adapter, merge it, and save again.
 """
 from __future__ import annotations
 

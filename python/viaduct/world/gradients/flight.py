@@ -1,6 +1,10 @@
 """Carries the change of one round between the sites, while the program trains on.
 
 All replicas begin a flight together. Each can land it alone, and at any time.
+
+A change is one all_reduce that stays open, so it takes the path of all large sums, and the mean
+stays on the device. Flags travel with the change, because a round trip of their own would slow
+short rounds.
 """
 from __future__ import annotations
 

@@ -1,6 +1,14 @@
 """Keeps the common weights of one model, and exchanges the sites' changes to them.
 
 It works on a copy of this rank's weights, and never touches the program's model.
+
+A save during an overlap waits for the departed change, and adds what each site has changed since.
+That gives the plain mean of the sites, even if one has already made its outer step. Any save may be
+the final model, and the outer step overshoots.
+
+A save holds only one set of weights, so a restart cannot continue an overlap, and begins a new
+round. If the program loads weights during an overlap, the departed change goes only into the common
+weights. The program means the loaded weights to replace all earlier steps.
 """
 from __future__ import annotations
 

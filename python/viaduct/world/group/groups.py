@@ -1,4 +1,9 @@
-"""Makes the stores and groups of one rank in a world of several sites."""
+"""Makes the stores and groups of one rank in a world of several sites.
+
+A barrier waits only for GPUs that the process has opened, and the barrier of `init_process_group`
+waits for none. Many programs choose their GPU later. A barrier before that choice would open GPU 0
+in every rank, and take memory there.
+"""
 from __future__ import annotations
 
 import weakref

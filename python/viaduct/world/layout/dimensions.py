@@ -1,6 +1,9 @@
 """Adds up what the ranks of one site have counted, and compares the program's dimensions. Pure.
 
 A dimension is a set of groups with the same name and the same distances between their ranks.
+
+Each further call counts as many bytes. Tensor parallelism may have few bytes, but each of its calls
+would wait for the link.
 """
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Counts the calls that cross the link during a few steps, and lets rank 0 tell the result."""
+"""Counts the calls that cross the link during a few steps, and lets rank 0 tell the result.
+
+All ranks of the first site count, because rank 0 of a pipeline may never use the link.
+"""
 from __future__ import annotations
 
 import atexit

@@ -1,4 +1,7 @@
-"""Finds the lines that a spec lacks, from the first save under plain torchrun. No torch."""
+"""Finds the lines that a spec lacks, from the first save under plain torchrun. No torch.
+
+Such a spec gets only this leg, because a program may need a shared folder to reach its first save.
+"""
 from __future__ import annotations
 
 import atexit

@@ -1,4 +1,10 @@
-"""Decides which leg a rehearsal needs next, and what its legs mean. Pure."""
+"""Decides which leg a rehearsal needs next, and what its legs mean. Pure.
+
+The program resumes by its own code, so a difference after a restart may be the program's or
+Viaduct's. A leg under torchrun with the same restart tells them apart. The kill comes at least one
+step after the save. The restart must begin that step with bitwise identical weights, and this check
+works however far rounding has grown.
+"""
 from __future__ import annotations
 
 import math

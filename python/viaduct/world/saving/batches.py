@@ -1,4 +1,8 @@
-"""Keeps a framework's global batch in a world of another size, through its accumulation."""
+"""Keeps a framework's global batch in a world of another size, through its accumulation.
+
+Viaduct remembers the global batch, and does not only multiply the accumulation. Many programs
+already divide their accumulation by `WORLD_SIZE`.
+"""
 from __future__ import annotations
 
 import os

@@ -2,6 +2,9 @@
 
 The parents set TARGET to DECIDING, read how many chances their ranks have had, and choose the next
 one. A rank that has not seen DECIDING cannot have passed that chance, even with local steps.
+
+No rank continues before all have saved, because with local steps the rank that saves needs the open
+changes of the others.
 """
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Watches a program's own signal handlers, so that the parents can judge their save. No torch."""
+"""Watches a program's own signal handlers, so that the parents can judge their save. No torch.
+
+A handler cannot run while the main thread holds a lock of common/locks.py. The wrapper then sends
+the signal again a little later. So a call pays for no check, and a handler can interrupt most waits
+for another rank.
+"""
 from __future__ import annotations
 
 import _thread

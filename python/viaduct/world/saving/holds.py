@@ -2,6 +2,14 @@
 
 With local steps, no call keeps the sites of a Trainer or of Lightning in the same step. A handler
 may lead to a save, which needs that. So the ranks get the signal at one of the chances for a save.
+
+The rank holds the signal, and not its parent, because Slurm, systemd and `timeout` signal the rank
+directly. The parents send SIGTERM first and halt the ranks afterwards, so a program without a
+handler ends at once.
+
+If all ranks stay in one step, the handlers run there, because an evaluation can outlast the time
+for a save. A loop without a framework gets its signals at once, since its calls still cross the
+link.
 """
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Decides from the sites' measured times when the shares change. No I/O and no clock."""
+"""Decides from the sites' measured times when the shares change. No I/O and no clock.
+
+New shares must bring a part of their predicted gain, or the earlier shares return. A site that
+keeps only one micro-batch cannot be measured, because its time includes the sum of the gradients.
+So the sites then make a few steps with equal shares from time to time.
+"""
 from __future__ import annotations
 
 from collections.abc import Sequence

@@ -2,6 +2,11 @@
 
 Such state would follow other micro-batches than under torchrun. The search has limits, so it is a
 guess: `trust` overrides a find, and a rehearsal shows a miss.
+
+No step at the beginning goes without the search, because a rare change would pass a sample. A
+step's first micro-batch is exempt, because it may fill caches or receive buffers. The search enters
+installed packages, because a model may come from one. It cannot see data that a subclass of the
+Trainer passes beside the batch.
 """
 from __future__ import annotations
 

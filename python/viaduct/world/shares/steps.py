@@ -2,6 +2,14 @@
 
 A lender sends a micro-batch instead of computing it. A borrower computes it before its own last
 one, and returns what the lender must log. So no micro-batch can be lost without a hang or an error.
+
+The lender sends a message for each planned loan, even if the step has too few micro-batches. The
+borrower cannot know that the lender's data have ended, and would wait forever.
+
+With local steps, let `w` be a site's number of micro-batches, divided by their number with equal
+shares. The site divides its losses by `w`, so clipping and SGD see gradients of the usual size. It
+multiplies its change by the mean of `w` over the round. These factors have the mean 1 over all
+ranks, so the merge needs no further message.
 """
 from __future__ import annotations
 

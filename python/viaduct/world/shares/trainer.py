@@ -1,4 +1,8 @@
-"""Lets a Hugging Face Trainer lend micro-batches. Its loader, counters and divisors stay."""
+"""Lets a Hugging Face Trainer lend micro-batches. Its loader, counters and divisors stay.
+
+The Trainer gets a step's losses with its last micro-batch. It replaces each NaN by a mean of the
+earlier losses, so their order matters.
+"""
 from __future__ import annotations
 
 import contextlib

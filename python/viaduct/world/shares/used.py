@@ -2,6 +2,8 @@
 
 FSDP2 sums the gradients that a rank has, without their names. So a lender that lacks one would not
 match the others. Up to PyTorch 2.14, it also adds up the micro-batches of one rank in that way.
+
+A comparison between the sites would be more exact, but each step would wait for it.
 """
 from __future__ import annotations
 

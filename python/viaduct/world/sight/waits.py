@@ -1,4 +1,8 @@
-"""Finds the ranks that others wait for, from the calls that each rank has begun. Pure."""
+"""Finds the ranks that others wait for, from the calls that each rank has begun. Pure.
+
+The comparison runs only while no step ends. So it costs a step nothing, and a slow link blames no
+rank. A rank that reports nothing counts as behind, because it may hang while it holds the GIL.
+"""
 from __future__ import annotations
 
 import json

@@ -1,6 +1,9 @@
 """The user's modules that a snapshot cannot find, such as a package beside the script's folder.
 
 The program names them, and its parent keeps their text with the version. No torch.
+
+Following links and `sys.path` in advance would walk through data sets. Joined sites do not get
+these files, because they have them under paths of their own.
 """
 from __future__ import annotations
 

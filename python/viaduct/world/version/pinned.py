@@ -1,6 +1,10 @@
 """Copies the files of a version for one rank, which reads them in place of edited ones.
 
 The program keeps its paths, so it finds its data beside its script. See reading.py. No torch.
+
+A copy of the whole folder would move `__file__`, and with it the data and outputs of many programs.
+The copy of a configuration file counts only while the user's file keeps its time and size, because
+a tool that nobody watches may rewrite the file.
 """
 from __future__ import annotations
 

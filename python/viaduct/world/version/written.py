@@ -4,6 +4,10 @@ A tree in the run directory repeats the paths of the folders that hold the versi
 process of the program that writes, renames or deletes a file there touches an empty file of the
 same path in the tree. So all ranks and later starts see it. A mark counts for no later change.
 preload/marks.c adds the writes of native code and of other programs. tools.py guesses the rest.
+
+Programs generate modules under computed names, so their source cannot tell their writes from a
+person's. A changed module without a mark comes from the version, or an edit during the start would
+reach only some sites.
 """
 from __future__ import annotations
 

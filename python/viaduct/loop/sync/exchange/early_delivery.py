@@ -2,6 +2,10 @@
 
 The round is not committed then, so this is a guess. It holds for a turn whose chunks the link has
 written only once, if the scale and the names have stayed. All other turns are delivered again.
+
+This overwrites the site's own gradients, because a buffer would take 4 GB on each of 8 GPUs for a
+model of 8B. So it happens only if the early notes show the sites, weights and batches of the step
+before. If a second sum is needed all the same, the site starts again from its seal.
 """
 from __future__ import annotations
 

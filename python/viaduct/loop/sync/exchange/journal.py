@@ -2,6 +2,9 @@
 
 The servers keep only the newest sum. A step with several exchanges needs the earlier ones again
 after a restart. One file holds this rank's tensors of one round.
+
+A small exchange, such as run.mean(), needs the journal too. Its commit replaces the servers' only
+copy of the gradients' sum.
 """
 from __future__ import annotations
 

@@ -3,6 +3,11 @@
 The means grow in DDP's buckets, and `.grad` stays the rank's own until run.average(). That call
 takes them if no rank has used its gradients since. Otherwise it sends the same messages itself. So
 a wrong guess of the last pass costs time, and neither a guess nor a restart changes a bit.
+
+Plain DDP puts the mean into `.grad` after each pass. A script that clips or drops a rank's gradient
+before run.average() would then train differently on GPUs. A bare model gets no early sums, because
+a second copy may not fit its GPU. Nor do synchronous steps between sites, whose link takes far
+longer than the reduce-scatter.
 """
 from __future__ import annotations
 

@@ -3,6 +3,10 @@
 A tensor's version misses changes through `.data` and by collectives. So a watched gradient has a
 class that sees each use from Python, and reading `p.grad` is a use too. The first use ends the
 watch of all.
+
+PyTorch's copy-on-write mark would also show native writes, but on CUDA newer versions would copy
+each gradient. A native write that begins in a later step ends the rank before a seal has that step.
+To repeat the sums instead, the host would have to wait for the GPU in every step.
 """
 from __future__ import annotations
 

@@ -4,6 +4,13 @@ A copy, such as a master weight, moves with its weight, and does not cross the l
 twins, and parameters without a gradient, are averaged at each merge. Other twins do not act on the
 weights, so they wait until the script may read them: the end of an epoch, of a loop or of the run.
 Those in `state` are merged only if trail.py has seen that they are averages, or of one step.
+
+No list of optimizer classes decides, because scripts bring their own. A twin does not move with its
+weight: an average would get each outer step at once, and a point of reference would drift. A mean
+of moving averages in each round would send eight times as much as the weights in int4.
+
+Often only rank 0 updates an average. So a site counts in a mean only if it has changed the tensor
+since the last one.
 """
 from __future__ import annotations
 

@@ -2,6 +2,10 @@
 
 No copy of the optimizer from before the round exists, so its moments begin again. State whose
 meaning is not known is never guessed: such a site is beyond mending.
+
+A seal cannot restore the optimizer, because a run.mean() inside the round commits a seal that has
+the fault already. To take another site's optimizer would stop all sites while twice the model
+crosses.
 """
 from __future__ import annotations
 

@@ -1,4 +1,12 @@
-"""Finds a site that keeps waiting for a slower one, and the batches that even it out. Pure."""
+"""Finds a site that keeps waiting for a slower one, and the batches that even it out. Pure.
+
+Two signs must agree: one site computes for less time, and stays longer in the exchanges. A slow
+link shows neither. The times are medians, because no batch size makes up for a rare evaluation.
+
+The advice keeps the global batch, so the learning rate still fits. It changes the accumulation
+first, which needs no more memory. The run changes nothing by itself, or the weights would depend on
+the clock.
+"""
 from __future__ import annotations
 
 import json

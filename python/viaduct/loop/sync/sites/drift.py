@@ -2,6 +2,9 @@
 
 Different hardware rounds an optimizer's step differently, so equal gradients do not keep weights
 equal for ever.
+
+The vote first looks for identical weights, and then for similar norms. Parameters that no optimizer
+has do not vote, because a script may keep an average on its first rank alone.
 """
 from __future__ import annotations
 

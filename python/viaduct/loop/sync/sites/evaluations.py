@@ -1,6 +1,8 @@
 """Tells the coordinator that a rank evaluates, so that a quorum does not take it for late.
 
 A thread reads the modules' modes, because a hook would change what torch.compile traces.
+
+A busy CPU cannot serve as the sign, because a rank that waits for a hung GPU is busy too.
 """
 from __future__ import annotations
 

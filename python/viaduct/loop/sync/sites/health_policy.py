@@ -2,6 +2,9 @@
 
 A false alarm would change what a healthy run trains. So only weights that have exploded count, and
 only if nothing in the script explains that.
+
+A limit of three times the median change would not do. Healthy runs exceed it when a schedule
+restarts, or when SGD leaves a plateau.
 """
 from __future__ import annotations
 

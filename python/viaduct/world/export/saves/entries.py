@@ -1,4 +1,8 @@
-"""Turns an entry of a save into weights, and knows which entries make a whole model."""
+"""Turns an entry of a save into weights, and knows which entries make a whole model.
+
+A list gets names only if its shapes fit the model's parameters in exactly one way. Frozen layers
+leave gaps in the list, and a tensor under its neighbour's name would load without an error.
+"""
 from __future__ import annotations
 
 import contextlib

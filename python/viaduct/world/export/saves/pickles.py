@@ -2,6 +2,9 @@
 
 `pickle.Unpickler` is not used, even with a harmless `find_class`: a few bytes can make it allocate
 gigabytes, or overflow the C stack.
+
+`torch.load` with `weights_only` refuses a save that has a config object, and
+`torch.distributed.checkpoint` unpickles its `.metadata` without any limit.
 """
 from __future__ import annotations
 

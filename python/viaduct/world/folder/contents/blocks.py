@@ -2,6 +2,9 @@
 
 A block is a part of a tensor, counted from that tensor's start, so it stays the same if the tensor
 moves. Its CRC only proposes a match: the SHA-256 of the assembled piece decides.
+
+Pieces are still cut at fixed offsets, because a piece for each tensor would multiply the files of a
+copy.
 """
 from __future__ import annotations
 

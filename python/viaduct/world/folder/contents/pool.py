@@ -1,4 +1,8 @@
-"""Stores the pieces that a site holds. A copy is a set of hard links into this pool."""
+"""Stores the pieces that a site holds. A copy is a set of hard links into this pool.
+
+A new copy checks only the size and time of old pieces. To read them again would make each save
+slower than the last. A restart verifies all hashes.
+"""
 from __future__ import annotations
 
 import collections

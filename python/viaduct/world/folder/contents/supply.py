@@ -1,4 +1,8 @@
-"""Joins the parts that give a site its contents."""
+"""Joins the parts that give a site its contents.
+
+A site reads its own new files before it fetches others at full speed, unless a rank waits for one.
+The sites often write the same tensors, and a disk is faster than the link.
+"""
 from __future__ import annotations
 
 from pathlib import Path

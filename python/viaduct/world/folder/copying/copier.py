@@ -1,4 +1,11 @@
-"""Copies finished saves while the program trains. A thread of each site's first parent."""
+"""Copies finished saves while the program trains. A thread of each site's first parent.
+
+Only one save is copied at a time, and the newest comes next. A program that saves faster than the
+link carries keeps training.
+
+Of several cuts with the same saves, the oldest gets the copy. The files of a later cut would be
+ahead of the save.
+"""
 from __future__ import annotations
 
 import contextlib

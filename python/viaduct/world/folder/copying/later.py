@@ -1,4 +1,16 @@
-"""Decides which contents of a copy may arrive during the training, and in which order. No I/O."""
+"""Decides which contents of a copy may arrive during the training, and in which order. No I/O.
+
+Files may arrive late only if the copy's label has `can_wait`: all processes had the preloaded
+library in the start that made it. A process without the library would wait for all files while the
+other sites time out.
+
+Without a hub, a permanent site fetches all files before the start. No copy counts as durable, or
+goes to a store, until that site has it.
+
+The run's last copy and a return to an earlier copy wait for all files. So does a drain of the last
+site that has them. The export and the user read the last folder. After the drain, nobody could fill
+the placeholders.
+"""
 from __future__ import annotations
 
 import re

@@ -1,4 +1,13 @@
-"""A copy that another site has published, and of which this site still lacks contents."""
+"""A copy that another site has published, and of which this site still lacks contents.
+
+A new copy does not wait for a returning site's older files. The other sites would otherwise make no
+copy for hours, and a stop would exceed its grace. A site prunes only after it has published, so it
+never loses its last whole copy.
+
+If no site holds a copy, but one has owed a save, the start fails. The program would otherwise train
+from the beginning. A copy without the older saves would be worse: a Trainer that misses its best
+model only warns.
+"""
 from __future__ import annotations
 
 from collections.abc import Iterator

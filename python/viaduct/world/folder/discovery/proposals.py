@@ -1,4 +1,9 @@
-"""Derives checkpoint.folder and worker.resume_args from the files of one save. No torch."""
+"""Derives checkpoint.folder and worker.resume_args from the files of one save. No torch.
+
+The proposed folder is the outermost one that holds only files of this start, unless an argument
+names a folder below it. For `runs/0931/last.pt` that is `runs`, so a name that changes at each
+start does no harm.
+"""
 from __future__ import annotations
 
 import contextlib

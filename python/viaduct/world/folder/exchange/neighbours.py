@@ -3,6 +3,10 @@
 Each site has a **sign**: a hidden file above its folder, whose time it renews while it runs. That
 needs no lock and no common clock, so it works on any network disk, and a kill blocks nobody.
 A sign is empty until its run has found the folder free. It stays until the run has completed.
+
+The sign's name has hashes of the run, the site and the folder's path. So the sites of one run may
+share a folder, and other users can compare folders without reading the file. The sign lies outside
+the folder, because programs delete that, or refuse one that is not empty.
 """
 from __future__ import annotations
 

@@ -3,6 +3,13 @@
 A node reads a replaced file for as long as that file exists anywhere. And NFS cannot delete a file
 that this node has open: it renames it to .nfsXXXX, so the file lives on and its folder is not
 empty. So Viaduct keeps no file of the program open there, and can wait for its own short reads.
+
+A deletion or a rename in the program returns only when Viaduct's current reads have ended. The old
+file is then really gone, before any barrier that Viaduct does not see.
+
+When a name changes on one node, all nodes open its directory before the call ends. That is what
+makes NFS forget the names in a directory. Another site's write in place arrives as a rename, so
+without it a node would read an older file than under `torchrun`.
 """
 from __future__ import annotations
 

@@ -1,4 +1,11 @@
-"""Decides what one shared disk would hold if several sites have written one path. No I/O."""
+"""Decides what one shared disk would hold if several sites have written one path. No I/O.
+
+The run ends if two sites write different contents into one file of a save at the same time. On one
+disk, the ranks might have written different parts of the file. Either version would be wrong.
+
+The preloaded library notes which files were opened with `O_APPEND`. The lines that several sites
+append must be joined, but a table that each site rewrites must not be doubled.
+"""
 from __future__ import annotations
 
 from collections.abc import Sequence

@@ -2,6 +2,9 @@
 
 Everything is prepared in the scratch folder and then renamed, so a new folder appears whole. A path
 that the program is changing is left alone until the next look has seen that change.
+
+A small change in place is made in place at a site that holds the file open. A rename would leave
+the reader with the old file.
 """
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 The placeholder is a socket that nobody serves. The preloaded library shows it as the file, and
 asks here when a process opens it. Any other reader gets an error from the kernel.
+
+The parent makes the transfer, because some readers keep the GIL while they wait.
 """
 from __future__ import annotations
 

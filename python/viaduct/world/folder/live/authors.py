@@ -2,6 +2,8 @@
 
 The preloaded library records each file that the program writes. A file without a record counts as
 a stranger's only after the library has seen the program save, and while no tool escapes it.
+
+Otherwise an evaluation's results would raise the step of a save, and a restart would remove them.
 """
 from __future__ import annotations
 

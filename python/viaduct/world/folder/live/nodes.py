@@ -1,4 +1,8 @@
-"""The keeper's end of node.py: asks all nodes of a disk, and serves their requests."""
+"""The keeper's end of node.py: asks all nodes of a disk, and serves their requests.
+
+In a site of several nodes, each call asks all nodes. inotify shows only the node's own writes, and
+Viaduct does not see the calls of groups inside a site.
+"""
 from __future__ import annotations
 
 import threading

@@ -1,4 +1,11 @@
-"""Looks at the paths that the nodes have reported, and makes a batch of what has changed."""
+"""Looks at the paths that the nodes have reported, and makes a batch of what has changed.
+
+A file with a writable shared mapping counts as open. If its size and time are unchanged at its
+close, its hashes decide. To send it anyway would bring it back at a site that has deleted it.
+
+After the rename of a log, further lines go to the new name, also those that other sites write
+through open descriptors. One rank may rotate a log while others append to it.
+"""
 from __future__ import annotations
 
 import contextlib

@@ -2,6 +2,13 @@
 
 A job beside the training then finds no placeholder, and no marker before its save. The ranks must
 see all names after a call, so the preloaded library reports when the program looks into the folder.
+
+Any look shows all names, unless it concerns a log, because a link or a listing may lead to a
+pending name. A look does not wait for the contents. Ranks list the folder and write their own
+shards after a barrier, and would then stall for the transfer.
+
+New lines of a log are not held back, nor is a change of a file that is open here. A process with a
+descriptor makes no call that the library could report.
 """
 from __future__ import annotations
 

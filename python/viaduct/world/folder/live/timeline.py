@@ -2,6 +2,10 @@
 
 A change has the moment of the first step that can follow it (see saves/cuts.py). So the changes
 up to a cut are those whose moment is not above it.
+
+A program may read any log at a resume, such as a list of the used data. With these notes, a wrong
+guess of a file's kind changes no result. A change belongs to the last step that any rank of its
+node has begun, because a rank may be ahead of the keeper's own.
 """
 from __future__ import annotations
 

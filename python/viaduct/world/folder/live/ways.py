@@ -2,6 +2,14 @@
 
 The preloaded library notes the way in which the program has opened each file for writing. A way
 has three flags, and above them a hash of the path that the writer had locked or created.
+
+A lock alone stops nothing, because libraries lock their caches at each rank. Two exclusive
+creations stop the run only if both files still exist at a call, because a library may use such a
+file as its lock. They count only in Python, since `cp`, `tar` and `filelock` create all their files
+in that way.
+
+Without a lock, different versions of a result stop only their reader. One disk would keep one
+version too, and most such files are never read.
 """
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 A kill or an exception closes the file that it has torn. So only a rank that goes on in good order
 shows that its closed files are whole. No torch.
+
+Rank 0 makes no such note during a warm-up before it loads its save. A program that has ignored its
+save must stop before a copy takes its new one.
 """
 from __future__ import annotations
 

@@ -1,6 +1,11 @@
 """Decides which of the files that a user has deleted stay deleted. No I/O.
 
 A whole save stays deleted. A part of a save is damage, and an empty folder is a lost disk.
+
+A deletion alone makes no new copy. The purge of a scratch disk looks like a deletion. A new copy
+would then replace the one that can repair the loss.
+
+A deletion at one site counts for all sites. Otherwise the other sites would fill a full disk again.
 """
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Names the doubtful files of a copy, which has them as an extra state. No I/O."""
+"""Names the doubtful files of a copy, which has them as an extra state. No I/O.
+
+Only a path in `--from` lifts the doubts about a save. A copy of a doubtful writer may hold half a
+save, so its step names nothing that the user has checked.
+"""
 from __future__ import annotations
 
 import json

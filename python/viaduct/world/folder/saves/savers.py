@@ -5,6 +5,10 @@ and begin after one step make one save, also at different ranks. That save is fi
 them have ended without an error. Until then it is awaited. If a job fails or lives on, as a thread
 behind a queue does, nothing shows where its saves end, and its files are doubtful. After a failure,
 so are all other files of that step, because they may lack the job's part.
+
+A job counts as a save from its start if its function has saved before. The other parts of a save
+may be finished before this job has opened a file. To wait for all jobs would include those of a
+data loader.
 """
 from __future__ import annotations
 

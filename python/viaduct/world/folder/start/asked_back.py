@@ -3,6 +3,9 @@
 The request comes with the run's version. The sites find the save, and publish it again in the new
 generation. That makes the later copies void, and shows later starts that the request is done.
 A new run's request names another run's copy, and holds as long as no site has a copy of its own.
+
+`--from` takes a save from a site that still lacks older files only if no other site has that save.
+All sites get the chosen site's folder, so they would set their complete older saves aside.
 """
 from __future__ import annotations
 

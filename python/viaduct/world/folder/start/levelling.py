@@ -1,4 +1,9 @@
-"""Makes the folders of all sites equal while no program runs: before a start, and at the end."""
+"""Makes the folders of all sites equal while no program runs: before a start, and at the end.
+
+A new run begins with the folder of rank 0's site. Other sites set their differing files aside, and
+send none. Under `torchrun`, the user empties one folder to begin again. A save that a trial has
+left at another machine must not be resumed.
+"""
 from __future__ import annotations
 
 import collections

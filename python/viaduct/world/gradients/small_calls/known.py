@@ -2,6 +2,10 @@
 
 A caller counts only with a source that has been read for this purpose. Its results must feed no
 branch, and no gradient other than through the count of tokens. So GRPO's rewards are not here.
+
+A rank gives no vote if it has a signal handler that cannot wait for a common step. Only the call
+then keeps the sites in one step for a save. If Lightning validates by time, its calls keep crossing
+too, because each rank then reads its own clock.
 """
 from __future__ import annotations
 

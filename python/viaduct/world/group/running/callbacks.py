@@ -4,6 +4,10 @@ Callbacks run when the link has answered, in an order that differs between ranks
 order, two such calls of one size would be swapped unnoticed. So each takes its number from the call
 whose future it follows. Another group cannot count in that way. Its call takes the place at which
 the program has added the callback: it waits for earlier callbacks, or is refused as too late.
+
+On GPUs, a callback's call of another group is always refused, because NCCL needs one order over all
+groups. The check misses a functional collective in a group of one site, and a callback on the
+future of `collect_all` or of a `recv`.
 """
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Bounds the memory of calls, which may have all gradients of a model. NCCL would copy nothing."""
+"""Bounds the memory of calls, which may have all gradients of a model. NCCL would copy nothing.
+
+A large call is divided into sections, because Megatron passes all gradients in one call. Neither a
+GPU nor its host has room for a copy per rank. A caller also waits while the open calls hold too
+many copies. A `reduce_scatter` must keep its input, and a backward pass can outrun the link.
+"""
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence

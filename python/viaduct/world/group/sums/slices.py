@@ -1,6 +1,9 @@
 """Decides which member of each site carries which elements of a large call. Pure.
 
 The plan depends only on the sizes of the call and of the sites, so another site may have CPUs.
+
+A slice is divided further wherever a slice of another site ends. Sites may differ in size and in
+their devices, and a codec must see the same pieces at each.
 """
 from __future__ import annotations
 

@@ -3,6 +3,9 @@
 A wait for a store is repeated. A call of a group inside one site can be neither repeated nor seen
 from Python, so those that begin while a file is on its way get more time. A lone save in local
 steps comes without warning, so there each call gets the time that such a save could wait.
+
+Without any timeout, a real hang would stay unnoticed. A save that does not wait would lack the
+slower site's steps.
 """
 from __future__ import annotations
 
