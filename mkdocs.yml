@@ -49,9 +49,6 @@ plugins:
             show_signature_annotations: true
             show_source: false
 
-# design/README.md lists the design pages.
-not_in_nav: /design/
-
 nav:
   - Start:
       - Overview: README.md
@@ -110,7 +107,21 @@ nav:
       - manual/own-trainer.md
   - Design and contributing:
       - Architecture: architecture.md
-      - Design pages: design/README.md
+      - Design:
+          - design/protocol.md
+          - design/process-group.md
+          - design/folder.md
+          - design/versions.md
+          - design/own-loop.md
+          - design/overlap.md
+          - design/spare-process.md
+          - design/equal-weights.md
+          - design/sites-and-launchers.md
+          - design/hub.md
+          - design/takeover.md
+          - design/object-stores.md
+          - design/copies.md
+          - design/security.md
       - Contributing: repository/CONTRIBUTING.md
       - Tests: testing.md
       - Writing style: STYLE.md

@@ -4,7 +4,7 @@
  * A median deviation alone is not enough: steps that all take 40.0 ms have almost none, so it has a
  * floor; and a step that takes three times as long as usual because a disk was busy is no news, so
  * a value must also be out of proportion. Both limits come from runs on crowded machines
- * (docs/design/export-and-monitoring.md). */
+ * (docs/design/protocol.md). */
 #include <math.h>
 #include <stdlib.h>
 #include <string.h>

@@ -73,9 +73,9 @@ def test_the_chapters_lead_to_each_other_and_name_no_other_mode(root, config):
 
 
 def test_the_index_of_the_design_has_every_page(root):
-    index = (root / "docs/design/README.md").read_text()
+    index = (root / "docs/architecture.md").read_text()
     assert [page.name for page in (root / "docs/design").glob("*.md")
-            if f"({page.name})" not in index] == ["README.md"]
+            if f"(design/{page.name})" not in index] == []
 
 
 def test_the_site_loads_nothing_from_other_hosts(site):

@@ -3,6 +3,8 @@
 export() of export.script names the task, and the teacher is the save that the first run exported.
 This is the only module that uses both viaduct.world and viaduct.loop, so nothing imports it.
 
+This run keeps the sites, the local steps and the codec, because the links are as slow as before.
+
 export() runs without RANK and WORLD_SIZE, and with the same seed in all ranks. The loader divides
 the data, so a part that export() had taken would be divided again. The ranks import the program's
 modules from the run's version, because an edit during the training must not change the teacher.
