@@ -10,7 +10,7 @@ from unittest import mock
 
 import pytest
 import torch
-from fuzz.damage import TRIES, feed, forms, spliced
+from fuzz.damage import TRIES, changed, feed, forms, spliced
 
 from viaduct.common.record import format as record
 from viaduct.compress.needs import ExportError
@@ -24,6 +24,7 @@ from viaduct.loop.sync.sites import roster
 from viaduct.world.export import choice
 from viaduct.world.export.recorder import Recorder
 from viaduct.world.export.trained import Comparison
+from viaduct.world.folder.contents import blocks
 from viaduct.world.shares import courier
 
 LABEL = {"generation": 1, "round": 5, "step": 8}
@@ -40,6 +41,16 @@ def test_the_head_of_a_fetch_names_the_checkpoint_that_was_asked_for(seed: int) 
         assert type(total) is int and total > 0 and len(mark) <= 64
 
     feed(forms({"label": LABEL, "total": 9, "mark": "ab"}, seed), target)
+
+
+def test_the_blocks_of_a_piece_are_rows_of_sizes(seed: int) -> None:
+    def target(rows: object) -> None:
+        for offset, size_bytes, crc in blocks.decode_numbers(rows, 3):
+            assert all(type(each) is int and 0 <= each < 1 << 63
+                       for each in (offset, size_bytes, crc))
+
+    dice = random.Random(seed)
+    feed((changed([[0, 70, 5], [70, 9, 1]], dice) for _ in range(TRIES)), target)
 
 
 def test_the_pieces_of_a_fetch_stay_in_their_folder(seed: int, tmp_path: Path) -> None:

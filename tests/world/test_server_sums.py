@@ -1,4 +1,5 @@
 """The servers of a real hub add up the sums of three sites. The ranks are threads."""
+import re
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -6,6 +7,7 @@ import harness
 import pytest
 import torch
 import torch.distributed as dist
+from world import runs
 from world.fake import World
 from world.test_collectives import in_group
 from world.test_post import Run
@@ -104,3 +106,44 @@ def test_all_sites_hear_of_one_that_ends_in_the_middle_of_a_sum(hub, monkeypatch
     plain = Between.add
     monkeypatch.setattr(Between, "add", add)
     in_group(AtHub(hub), call, limit_s=30)
+
+
+TRAINS = """
+import hashlib, os, signal, sys, torch, torch.distributed as dist
+
+dist.init_process_group("gloo")
+torch.manual_seed(0)
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(700, 700))
+optimizer, done = torch.optim.SGD(model.parameters(), lr=0.1), 0
+if os.path.exists("out/save.pt"):
+    done, weights = torch.load("out/save.pt")
+    model.load_state_dict(weights)
+for step in range(done + 1, 13):
+    dice = torch.Generator().manual_seed(3 * step + dist.get_rank())
+    loss = model(torch.randn(4, 700, generator=dice)).square().mean()
+    if (str(step), dist.get_rank(), os.environ["TORCHELASTIC_RESTART_COUNT"]) == (
+            sys.argv[1], 2, "0"):
+        os.kill(os.getpid(), signal.SIGKILL)    # the hub holds the addends of the others
+    loss.backward()
+    optimizer.step()
+    optimizer.zero_grad()
+    if step == 4 and dist.get_rank() == 0:
+        os.makedirs("out", exist_ok=True)
+        torch.save([step, model.state_dict()], "out/save.pt")
+print("weights", hashlib.sha256(model.module.weight.detach().numpy().tobytes()).hexdigest())
+"""
+
+
+@pytest.mark.full
+def test_a_kill_in_the_middle_of_a_hubs_sum_changes_no_weight(workspace):
+    (script := workspace / "train.py").write_text(TRAINS)
+    found = []
+    for killed_at in 0, 11:
+        world = runs.World(workspace / str(killed_at), script, killed_at, ranks=(1, 1, 1), hub=True,
+                           saves="out", resume_args=[], sync={"between": {"codec": "bf16"}})
+        run = world.start()
+        joins = [world.join(site) for site in "abc"]
+        assert len(world.ends(run)["restarts"]) == bool(killed_at)
+        assert [each.wait() for each in joins] == [0, 0, 0]
+        found += [re.search(r"weights (\w+)", world.output(site))[1] for site in "abc"]
+    assert len(set(found)) == 1
