@@ -202,7 +202,9 @@ int membership_notice(struct membership *m, const char *kind, uint64_t step, con
     } else {
         letter_text(m->is.run.path, notice.text, text);
     }
-    log_info(&m->log, "%s", notice.text);
+    /* These kinds carry a parent's state to the coordinator, and no text for people. */
+    if (strncmp(kind, "program/", 8) != 0 && strncmp(kind, "version/", 8) != 0)
+        log_info(&m->log, "%s", notice.text);
     return membership_letter(m, MSG_NOTICE, &notice, err);
 }
 

@@ -105,6 +105,8 @@ def test_unequal_sites_outlive_the_coordinator_and_show_no_false_figure(workspac
     line = harness.json_lines(world.dir / "metrics.jsonl")[-1]
     assert [line[key] for key in ("step", "epoch", "loss", "lr", "samples")] == [STEPS, *[None] * 4]
     assert "\n  ledger" not in world.terminal()
+    logged = {each["message"] for each in harness.json_lines(world.dir / "log/worker-a-0.jsonl")}
+    assert logged and "-" not in logged
 
 
 def test_each_kind_of_death_restarts_all_ranks_and_leaves_no_orphan(workspace):
