@@ -13,7 +13,7 @@ import sys
 from pathlib import Path
 from typing import Any, Callable
 
-from ... import patches
+from ... import ending, patches
 from ...imports import after_import
 from .. import channel
 from . import time_limit, words
@@ -126,6 +126,8 @@ def _at_exit(folder: str, ended_pid: int) -> None:
             words.own()[PLAIN_PID] = channel.own_name()
         if not _note(code):
             return
+        if error is not None and channel.is_over():
+            ending.exit_now(code)   # all ranks wait, and Python needs seconds to free its modules
         if channel.is_stepping() and not before_exit:
             words.note_exit(words.ORDERLY)
         descriptor = os.open(Path(folder, words.FILE), os.O_WRONLY)
