@@ -18,10 +18,10 @@ PROGRAM = """import os, sys, time
 import torch, torch.distributed as dist
 import words
 dist.init_process_group("gloo")
-torch.manual_seed(0)
-optimizer = torch.optim.SGD((model := torch.nn.Linear(1, 1)).parameters(), 0.1)
 os.makedirs("out", exist_ok=True)
 step = int(open("out/step").read()) if os.path.exists("out/step") else 0
+torch.manual_seed(step)     # with its first weights again, it would seem not to have resumed
+optimizer = torch.optim.SGD((model := torch.nn.Linear(1, 1)).parameters(), 0.1)
 ends = torch.zeros(1)
 while not ends:
     model(torch.ones(1)).backward()
