@@ -145,7 +145,8 @@ def test_sites_are_added_and_removed_through_a_hub(workspace):
 
 @pytest.mark.full
 def test_a_resume_gives_its_version_to_a_site_without_a_new_token(workspace):
-    world = Steered(workspace, worker={"env": {"HF_TOKEN": "hf_first_secret"}})
+    world = Steered(workspace, worker={"env": {"HF_TOKEN": "hf_first_secret"}},
+                    accept=["arguments_differ"])
     run, a, b = world.start(), world.join("a"), world.join("b", f"worker.args=[{world.gate}, own]")
     world.saved()
     world.viaduct("stop", world.dir)
