@@ -156,9 +156,9 @@ def test_both_packages_of_the_wheel_find_the_preloaded_library(alone):
 
 def test_the_package_finds_its_library_beside_the_openssl_of_python(alone):
     printed = call_bare(alone / "bin/python", "-c", """import viaduct, ssl, viaduct.library as v
-print(viaduct.__version__, sorted(v.order(1, 9, 0, 0, 9)))
+print(viaduct.__version__, 'has the interface', v.load().viaduct_api_version())
 print(*{line.split()[-1] for line in open('/proc/self/maps') if '/libssl' in line})""").stdout
-    assert "[0, 1, 2, 3, 4, 5, 6, 7, 8]" in printed
+    assert "has the interface 1\n" in printed
     assert "viaduct_train.libs/libssl-" in printed and "/libssl.so" in printed
 
 
