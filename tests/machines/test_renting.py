@@ -129,10 +129,11 @@ def test_a_silent_machine_with_the_only_save_is_kept_until_it_answers(lab):
 
 
 def test_a_failed_release_is_named_and_tried_again(lab):
-    lab.cloud.answers["release"] += ["echo expired login >&2; exit 9"] * 6
+    lab.cloud.answers["release"] += ["echo expired login >&2; exit 9"] * 1000
     job = renting(lab, holds=[]).start()
     assert "rent.release has ended with code 9: expired login" in job.ends_with(75)
     assert "to release, run: viaduct stop" in lab.viaduct("status", "run").stdout
+    lab.cloud.answers["release"].clear()
     job.start("--resume").ends_with(0)
     assert not lab.cloud.rented
 
