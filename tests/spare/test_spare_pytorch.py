@@ -34,7 +34,7 @@ same = dict(
     handlers=[str(signal.getsignal(n)) for n in range(1, 32)],
     blocked=list(signal.pthread_sigmask(signal.SIG_BLOCK, [])))
 
-import viaduct.adapter, viaduct.imports
+import viaduct.adapter
 assert not viaduct.adapter.launch().phase       # a fork, too, must find the subpackage
 model = torch.nn.Sequential(torch.nn.Linear(300, 300), torch.nn.Dropout(), torch.nn.Linear(300, 1))
 optimizer = torch.optim.AdamW(model.parameters())
@@ -43,7 +43,8 @@ run = viaduct.join(model, state={"optimizer": optimizer})
 same.update(joined=without_paths(os.environ.items()), putenv=repr(os.putenv),
             error=viaduct.errors.ViaductError.__name__, compiler=torch._dynamo.__spec__.origin,
             finders=[type(finder).__name__ for finder in sys.meta_path
-                     if finder is not viaduct.imports._FINDER])     # it waits for later imports
+                     # The hook's finder waits for torch, which a fork has already.
+                     if not type(finder).__module__.endswith("viaduct.imports")])
 note(same=same, draws=draws, forked=compiler_is_loaded, parent=os.getppid())
 hold = os.path.join(os.path.dirname(__file__), f"hold-{os.environ['VIADUCT_INCARNATION']}")
 loader = run.loader(data, batch_size=4)
