@@ -40,6 +40,8 @@ def main() -> None:
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)     # pip leaves bytecode for all packages
     table = Table(given)
     for name in given.parts or PARTS:
+        # The imports of a spare process would count as the work of a call or a save.
+        os.environ["VIADUCT_SPARE"] = "auto" if name == "starts" else "off"
         PARTS[name](table)
 
 
