@@ -38,10 +38,9 @@ def main() -> None:
     os.environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     os.environ["ORT_DISABLE_TELEMETRY"] = "1"
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)     # pip leaves bytecode for all packages
+    os.environ["VIADUCT_SPARE"] = "off"     # its imports would count as the work of a feature
     table = Table(given)
     for name in given.parts or PARTS:
-        # The imports of a spare process would count as the work of a call or a save.
-        os.environ["VIADUCT_SPARE"] = "auto" if name == "starts" else "off"
         PARTS[name](table)
 
 
