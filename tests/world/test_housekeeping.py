@@ -15,6 +15,8 @@ from viaduct.world.folder.files.entries import DIR, FILE, LINK, Entry
 
 SAVE_BYTES = 2_000_000
 WEIGHTS = f"Path('out/weights.bin').write_bytes(os.urandom({SAVE_BYTES}))"
+# The program must write it, because a restart leaves the files of other processes in place.
+HALF_A_SAVE = "START == '0' and os.write(os.open('out/half.pt', os.O_CREAT | os.O_WRONLY), b'half')"
 
 
 def call(*words, code=0):
@@ -93,11 +95,12 @@ def check_that_other_files_stay(run, scratch):
     assert (run / "tb").is_symlink()
 
 
-def train_to_18(workspace, saves, **more):
+def train_to_18(workspace, saves, at_18="", **more):
     """Returns the world and its processes, with three copies and one more save to come."""
     world = Living(workspace, [8, 13, 18], saves=saves, **more)
     for step in 5, 10, 15, 20:
         world.order(step, 0, WEIGHTS)
+    world.order(18, 0, at_18)
     sites = len(more.get("ranks", (1, 1)))
     processes = [world.start(), *(world.join(site) for site in "ab" if more.get("hub"))]
     for step in 8, 13, 18:
@@ -111,7 +114,7 @@ def train_to_18(workspace, saves, **more):
 def test_a_run_is_listed_unpacked_and_cleaned(workspace):
     out = workspace / "sites/a/out"
     address = f"127.0.0.1:{harness.free_ports(1)[0]}"
-    world, (run,) = train_to_18(workspace, out, ranks=(1,),
+    world, (run,) = train_to_18(workspace, out, HALF_A_SAVE, ranks=(1,),
                                 coordinator={"listen": address, "address": address})
     (row,) = json.loads(call("status", workspace, "--json"))
     assert (row["dir"], row["status"]) == (str(world.dir), "running")
@@ -142,14 +145,13 @@ def test_a_run_is_listed_unpacked_and_cleaned(workspace):
     (entry,) = harness.json_lines(world.dir / "audit.jsonl", b'"cleaned"')
     assert entry["text"] == "copies: ckpt/a/step-00000010" and "mymaintainer" in entry["who"]
 
-    (out / "half.pt").write_text("unfinished")
     os.kill(world.at(18, 0, size=1)[0][0], 9)
     world.at(18, 1, size=1)
     world.release(18)
     world.ends(run)
     world.check(1, "a")
     saved = files(out)
-    assert files(out.with_suffix(".set-aside"))
+    assert b"half" in files(out.with_suffix(".set-aside")).values()
     assert not [path for path in plans(world.dir)["run"]["paths"] if "out.set-aside" in path]
     mine = plant(out.with_suffix(".set-aside"), "2026-01-best/model.pt")
     assert "2026-01-best stays" in call("clean", world.dir, "--remove", "set-aside")
