@@ -106,16 +106,10 @@ nav:
           - design/protocol.md
           - design/process-group.md
           - design/folder.md
-          - design/versions.md
           - design/own-loop.md
-          - design/overlap.md
-          - design/spare-process.md
-          - design/equal-weights.md
-          - design/sites-and-launchers.md
-          - design/hub.md
-          - design/takeover.md
-          - design/object-stores.md
-          - design/copies.md
+          - design/lanes.md
+          - design/sites.md
+          - design/storage.md
           - design/security.md
       - Contributing: repository/CONTRIBUTING.md
       - Tests: testing.md

@@ -1,5 +1,9 @@
 /* A joined site of an own loop keeps what a takeover needs: its seals, and the mirror of the log.
- * When its folder follows another leader, the agent ends, and `viaduct join` starts the next. */
+ * When its folder follows another leader, the agent ends, and `viaduct join` starts the next.
+ *
+ * An agent that ends without a coordinator protects its seals for a day. So does an agent whose
+ * coordinator has seen no training, because such a coordinator saves nothing. An agent that follows
+ * a new hub leaves a mark, so an old coordinator on its host clears none of its seals. */
 #include <time.h>
 
 #include "agent/agent_private.h"

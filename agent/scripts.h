@@ -1,5 +1,14 @@
 /* What an agent does for ranks that run a script of the user: it finds their last words, and keeps
- * how each of them ended for `viaduct run`. */
+ * how each of them ended for `viaduct run`.
+ *
+ * - A script's output goes directly into a file. A pipe through the agent would end the script when
+ *   the agent dies.
+ * - The end of the loop is written to a file. From then on, a failure of the script no longer
+ *   restarts the training.
+ * - If the run has failed, only ranks with all steps get time to end. The others would save an
+ *   untrained model.
+ * - The agent finds a script's children by the variables that they inherit. A process group would
+ *   miss daemons, and would hide the ranks from Slurm's signals. */
 #ifndef VIADUCT_AGENT_SCRIPTS_H
 #define VIADUCT_AGENT_SCRIPTS_H
 

@@ -1,6 +1,14 @@
 /* The spare process of a node: a Python interpreter that has imported PyTorch, and forks the ranks
- * of a script (docs/design/spare-process.md). A fork waits, as a child of the agent, until it is
- * told which rank it is. No call here waits for the interpreter. */
+ * of a script. A fork waits, as a child of the agent, until it is told which rank it is. No call
+ * here waits for the interpreter.
+ *
+ * The spare forks twice, and the process in between exits. The agent is a subreaper for that
+ * moment, so the fork becomes its child. Signals, exit codes and adoption by a later agent work as
+ * usual.
+ *
+ * The spare ends with its agent. If it dies earlier, the next restart starts another. If it dies
+ * before its first fork, or misses a deadline before it, the agent starts fresh interpreters from
+ * then on. */
 #ifndef VIADUCT_AGENT_SPARE_H
 #define VIADUCT_AGENT_SPARE_H
 

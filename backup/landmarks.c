@@ -1,6 +1,9 @@
 /* A store that is slower than the checkpoints gets only some, and a resume needs the same step of
  * all sites. Of the checkpoints that come during an upload, the first at or after landmark_step is
- * therefore the next. Sites that never hear of each other then choose the same steps. */
+ * therefore the next. Sites that never hear of each other then choose the same steps.
+ *
+ * That is the step that the highest power of two divides. Of 50 to 90 in tens, an uploader takes
+ * 70, because of step 64. */
 #include <dirent.h>
 #include <fcntl.h>
 #include <inttypes.h>

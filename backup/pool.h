@@ -1,5 +1,12 @@
 /* The copies of a program's folder share their contents, as objects in a pool beside them.
- * docs/design/object-stores.md says why its writers need no lock. */
+ * docs/design/storage.md says why its writers need no lock.
+ *
+ * Rejected:
+ * - The hash alone as an object's name. A late deletion could hit a new upload of that content.
+ * - A pool for each site. Each site would upload each save.
+ * - A copy inside the store. Not all stores can do it, and each copy would need the room of all
+ *   saves.
+ * - One pool for all branches. Nobody could delete an abandoned branch by its folder. */
 #ifndef VIADUCT_BACKUP_POOL_H
 #define VIADUCT_BACKUP_POOL_H
 

@@ -1,5 +1,7 @@
 /* When a process of a large site sends a heartbeat. It still looks once per second whether one is
- * due. Pure functions. */
+ * due. Pure functions.
+ *
+ * Agents cannot carry the heartbeats of ranks, because ranks outlive their agent. */
 #ifndef VIADUCT_BASE_CADENCE_H
 #define VIADUCT_BASE_CADENCE_H
 

@@ -1,5 +1,18 @@
 /* A run lives in one directory, its home. A directory that has the same run while the home still
- * exists is a copy. If the home is gone, the run has moved. See docs/design/copies.md. */
+ * exists is a copy. If the home is gone, the run has moved.
+ * See docs/design/storage.md.
+ *
+ * A start finds the home through `state/home`, through the link `~/.local/state/viaduct/runs/ID`,
+ * or through the path given to `--from`. A run that release 0.5.0 or an earlier one has last
+ * started has neither record. Its home is the oldest directory with its ID nearby, such as beside
+ * the directory.
+ *
+ * Rejected:
+ * - The inode or the path alone as the identity. A move to another file system would make another
+ *   run, and joined sites would lose their tokens.
+ * - The device number. It changes with each mount of NFS.
+ * - The old ID with a suffix for each shared thing. Each new use of the ID would need a check.
+ * - To rewrite the paths in a copied spec. The program's arguments may have such paths too. */
 #ifndef VIADUCT_BASE_HOME_H
 #define VIADUCT_BASE_HOME_H
 

@@ -1,5 +1,5 @@
 /* Who leads a run. The first coordinator is leader 0, and each `viaduct takeover` makes a hub with
- * a higher number. See docs/design/takeover.md. */
+ * a higher number. See docs/design/sites.md#takeover. */
 #ifndef VIADUCT_BASE_LEADER_H
 #define VIADUCT_BASE_LEADER_H
 

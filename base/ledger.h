@@ -4,8 +4,10 @@
  * An epoch of N samples has S = ceil(N / batch) steps. Step k of it trains the positions [N*k/S,
  * N*(k+1)/S) of the epoch's permutation. So every sample is trained once per epoch, no step has
  * more than `batch` samples, and the steps of an epoch differ by one sample at most. A short last
- * step would move the weights as far as a full one, with the noise of a few samples
- * (docs/design/equal-weights.md). Pure. */
+ * step would move the weights as far as a full one, with the noise of a few samples. Pure.
+ *
+ * Dropping the rest would leave samples out, and a larger last step would exceed the planned
+ * memory. */
 #ifndef VIADUCT_BASE_LEDGER_H
 #define VIADUCT_BASE_LEDGER_H
 

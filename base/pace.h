@@ -1,6 +1,9 @@
 /* Pace: how many steps of a run each round has. A round is the steps from one exchange between the
  * sites to the next. In synchronous training it is one step. With local steps every lane makes the
- * steps of a round by itself, and then the sites exchange what changed. Pure. */
+ * steps of a round by itself, and then the sites exchange what changed. Pure.
+ *
+ * A round ends with its epoch, unless `span_epochs` is set, because a program may evaluate
+ * there. */
 #ifndef VIADUCT_BASE_PACE_H
 #define VIADUCT_BASE_PACE_H
 
@@ -40,7 +43,7 @@ static inline struct outer_step outer_of_round(struct outer_step o, uint64_t ste
     bool whole = steps >= SHORT_ROUND_STEPS;
     return whole ? o : (struct outer_step){o.lr + o.momentum / 3, o.momentum / 2};
 }
-/* A site needs the last quarter of a round to react to a merge (docs/design/overlap.md). */
+/* A site needs the last quarter of a round to react to a merge (docs/design/own-loop.md). */
 static inline uint32_t pace_overlap_max(uint32_t steps)
 {
     return 3 * steps / 4;

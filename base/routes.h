@@ -1,5 +1,10 @@
 /* The addresses that lead to one gateway, written as "HOST:PORT,HOST:PORT/NAME". A site that joins
- * keeps them in its folder. Its agent finds a way that works, and all its processes use it. */
+ * keeps them in its folder. Its agent finds a way that works, and all its processes use it.
+ *
+ * All addresses must lead to one gateway, because only a gateway has one address for all processes.
+ * The site's agent tries them in turn, and writes the one that works into `state/coordinator.addr`.
+ * The other processes read that file each time they dial, so only the agent spends time on an
+ * address that does not work. */
 #ifndef VIADUCT_BASE_ROUTES_H
 #define VIADUCT_BASE_ROUTES_H
 

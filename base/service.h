@@ -1,5 +1,5 @@
 /* What a run directory records so that a service manager can repeat `viaduct run --managed`, and
- * the names by which sites find a hub that has taken over. See docs/design/hub.md. */
+ * the names by which sites find a hub that has taken over. run/managed.h has the reasons. */
 #ifndef VIADUCT_BASE_SERVICE_H
 #define VIADUCT_BASE_SERVICE_H
 

@@ -1,6 +1,9 @@
 /* The folder of a run's Unix sockets on one host. /tmp may be read-only, full, swept by a cleaner,
  * or hold a folder that another user made first, so there are several candidates, and the run
- * directory records the one that was taken. */
+ * directory records the one that was taken.
+ *
+ * Sockets are in `/tmp/viaduct-UID/JOB` if possible, because `/run/user/UID` disappears at logout.
+ * A deleted socket is created again within a second. */
 #ifndef VIADUCT_BASE_SOCKET_DIR_H
 #define VIADUCT_BASE_SOCKET_DIR_H
 

@@ -1,5 +1,5 @@
 /* What a run of an unchanged program records of its versions, and which one a start trains. Each
- * record is a small file that is replaced whole. See docs/design/versions.md. */
+ * record is a small file that is replaced whole. See docs/design/process-group.md#versions. */
 #ifndef VIADUCT_BASE_VERSIONS_H
 #define VIADUCT_BASE_VERSIONS_H
 

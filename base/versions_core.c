@@ -1,6 +1,20 @@
 /* Which version trains next. Only a start changes that, so a kill at any moment leaves all sites
  * with one version. tests/unit/base/versions_test.c tries all orders of events, and
- * tests/sim/unchanged/changes.py runs these functions under kills. */
+ * tests/sim/unchanged/changes.py runs these functions under kills.
+ *
+ * - A scheduler's start keeps the version if its spec and `--attempt` are those of its last start.
+ *   A reboot must neither undo an `apply` nor ship an edit.
+ * - The copy from before an `apply` has a mark of its own, which `ckpt keep` replaces. The next
+ *   `apply` and `clean` may release that copy, but never one that a person has kept.
+ * - `script_outdated` compares a site's files with the version, and not with the disk. An edit that
+ *   is not applied is in no site's training.
+ * - A hub that has taken over has no versions. Its spec has the overrides of one site, which the
+ *   other sites must not get.
+ * - A replaced proposal is lost only when the later one has an answer, or another version has
+ *   started. A start may have chosen it already, and `apply` would report a failure of a version
+ *   that trains.
+ * - The start after a pause withdraws only the proposal that it has seen. A script may apply the
+ *   next change as soon as a failed `apply` has ended. */
 #include "base/versions.h"
 
 bool versions_is_on_trial(const struct version_facts *f)

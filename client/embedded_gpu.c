@@ -1,5 +1,5 @@
 /* The embedded shard of a rank that sums on a GPU: when it moves there, how sums and weights reach
- * it, and when the gang copies it to RAM. See docs/design/equal-weights.md. */
+ * it, and when the gang copies it to RAM. See docs/design/lanes.md. */
 #include <stdlib.h>
 #include <string.h>
 

@@ -3,7 +3,14 @@
  *
  * A line is the stream to one server for one urgency; the caller chooses among them. Any thread may
  * call. Calls wait for `wait_ms` at most, so that Python's signal handlers get their turn.
- * The caller has checked ranks, lines, and sizes against net/mail.h. */
+ * The caller has checked ranks, lines, and sizes against net/mail.h.
+ *
+ * - Small messages have their own connections and threads. The sum of a loss does not wait behind
+ *   the gradients.
+ * - A message is kept until it is acknowledged, and a sender may have only a limited number of
+ *   bytes under way (its credit). A connection may break, and a server's memory is bounded.
+ * - Small data travels in its call's description, and acknowledgements travel with later messages.
+ *   Each message wakes a server and two threads. */
 #ifndef VIADUCT_CLIENT_POST_H
 #define VIADUCT_CLIENT_POST_H
 

@@ -1,5 +1,8 @@
 /* Cuts a row into messages, and joins or adds them up. All that happens in the caller's thread, so
- * no pointer to a tensor outlives a call. */
+ * no pointer to a tensor outlives a call.
+ *
+ * In Python, the work per piece would cost more than its encryption. A sender copies the tensor
+ * once, so a sum in place can overwrite its input at once. */
 #include <math.h>
 #include <stdio.h>
 #include <string.h>

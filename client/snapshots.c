@@ -2,7 +2,9 @@
  *
  * The files are written and not mapped: a full file system is then an error and no SIGBUS. A header
  * is cleared before its data change, and written after them. The checksum covers a replaced rank
- * that still writes. */
+ * that still writes.
+ *
+ * No fixed interval fits all models, so snapshots take 1 % of the time by default. */
 #include <errno.h>
 #include <fcntl.h>
 #include <stdatomic.h>

@@ -1,5 +1,8 @@
 /* NCCL does not notice when a link delivers wrong data. So each rank adds up the checksums of what
- * it has sent, and subtracts those of what it has received. Over all ranks, the total must be 0. */
+ * it has sent, and subtracts those of what it has received. Over all ranks, the total must be 0.
+ *
+ * A comparison of weights would miss a wrong gradient, which its owner turns into the same wrong
+ * weights everywhere. */
 #include <float.h>
 #include <math.h>
 #include <string.h>

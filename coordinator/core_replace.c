@@ -1,5 +1,36 @@
 /* The machine that has a site always wins against one that asks. So none is displaced while it
- * works, and two cannot take turns. */
+ * works, and two cannot take turns.
+ *
+ * A holder is a site that has a state which the run needs. To keep its site means that no new
+ * machine replaces it.
+ *
+ * - NEXTLIVES: A machine that answers keeps its site. A new coordinator counts silence from its own
+ *   start.
+ * - NEXTSTARTS: An admitted machine has 30 s to join. That doubles for each one in a row that did
+ *   not, up to 8 minutes.
+ * - NEXTSTATE: At a hub, the last holder of the newest steps keeps its site for
+ *   `sync.between.wait`, and at least for a script's start.
+ * - NEXTONLY: The only holder of the newest checkpoint keeps its site. The exception is a single
+ *   checkpoint on its way to a store, or to the other sites of an unchanged program.
+ * - NEXTLAST: So does the last holder of unsaved steps, unless a store has a checkpoint or another
+ *   site answers.
+ * - NEXTCOPY: A folder with the valid key counts as a new machine if it lacks the only newest
+ *   checkpoint.
+ * - NEXTENDS: If a new machine waits for a holder that stays away, the run fails after the wait, or
+ *   after 5 minutes if that is longer. So nobody pays for idle machines.
+ * - NEXTDISK: The hub forgets the checkpoints of a replaced disk.
+ *
+ * Rejected:
+ * - The site's key as the secret. Two machines with one key cannot be told apart, or shut out
+ *   singly.
+ * - The newer machine wins. Two would displace each other forever, and an empty one would end the
+ *   last holder.
+ * - Any older checkpoint after a deadline. A long outage of the network could discard days of
+ *   training.
+ * - Tokens that outlive a takeover without `--token`. Each site would need a proof for all other
+ *   sites, so each rented machine could pose as the coordinator.
+ * - No replacement of a last holder, even with a store. Each preemption of a run's only site would
+ *   need a person. `wait: forever` chooses that. */
 #include "coordinator/core_replace.h"
 
 #include "base/base.h"

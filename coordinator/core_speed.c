@@ -1,5 +1,8 @@
 /* Sites of unequal speed: each gets as many lanes as it computes in the same time. Weights do not
- * depend on who computes a lane. */
+ * depend on who computes a lane.
+ *
+ * Cores mean little when one site has faster processors. So the coordinator measures the sites, and
+ * moves lanes if that saves more than an eighth of the time. */
 #include "coordinator/core_private.h"
 
 #include <string.h>

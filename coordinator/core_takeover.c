@@ -1,6 +1,18 @@
 /* A hub that has taken a run over. It has no entry of the earlier log, and needs none: the sites
  * have the state. It must only count above all earlier leaders, and let no sites begin while one
- * that is away may have a newer state. */
+ * that is away may have a newer state.
+ *
+ * TAKESTEPS must not undo a `--resume --from`, so it ignores the generations from which the run has
+ * gone back.
+ *
+ * Rejected:
+ * - A copy of each log entry at each site, confirmed before anyone acts. Each view would wait for
+ *   the slowest link. A site that is cut off, and so no longer gets the entries, still could not
+ *   know that.
+ * - A coordinator inside the site that trains. The run would again depend on that site's Slurm job.
+ * - One authority for all leaders. Each joined machine would need its key.
+ * - Sites that follow without a reusable token. Nobody can dial them, and they would have to trust
+ *   an address without a proof. */
 #include "base/base.h"
 #include "coordinator/core_private.h"
 

@@ -2,7 +2,13 @@
  * ranks again would cost the steps since the last save, and the new ranks would wait for the same
  * site. So no deadline runs for its processes. A pause ends in a restart only through a fact: an
  * agent reports a death, another machine takes the site, or the others stop waiting (own_wait).
- * None of this is logged: a new coordinator has heard nobody yet. */
+ * None of this is logged: a new coordinator has heard nobody yet.
+ *
+ * A NAT keeps the port of a closed connection for two minutes, and a node may have few ports to
+ * spare. So after a pause, all ends allow 3 min for a connection. The rule about silence is
+ * suspended during a drain, and at a stop for a site that was already silent. Otherwise a machine
+ * that is gone would hold up the end. Viaduct does not extend the program's own timeouts during a
+ * pause, because they are the user's limit for a wait. */
 #include "base/base.h"
 #include "base/patience.h"
 #include "coordinator/core_private.h"

@@ -1,5 +1,17 @@
 /* Sites that come and go (`viaduct join`): with how many ranks, when they get lanes, copies and
- * their leave. Part of the core; see core_view.c. */
+ * their leave. Part of the core; see core_view.c.
+ *
+ * - A run that finishes waits briefly for an agent that is about to connect, because that agent
+ *   could not learn of the end afterwards.
+ * - The agent of node 0 runs only while all nodes are there. Otherwise its ranks would time out
+ *   again and again, and the run would send the site away.
+ *
+ * With lanes, a site that joins over a slow link gets only the weights, in small pieces. A
+ * replica would need two to three times as many bytes, so it comes only where the link is fast.
+ * Its connections are warmed up in one direction at a time, or TCP would take the delayed
+ * acknowledgements for a full link. The site gets its lanes with a commit, once its workers
+ * reach every primary. It never contributes with old weights, because that is not synchronous
+ * training. */
 #include "coordinator/core_private.h"
 
 #include <stdio.h>

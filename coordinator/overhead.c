@@ -1,4 +1,9 @@
-/* Decides whether Viaduct takes too much of a script's time, and which key would help. Pure. */
+/* Decides whether Viaduct takes too much of a script's time, and which key would help. Pure.
+ *
+ * The notice about overhead judges the rank that spends the least time in Viaduct, since all others
+ * wait for that rank. Each window of a minute, in whole rounds, must be above a tenth. So one
+ * outage gives no notice. A synchronous unchanged program may hide the link behind its backward
+ * pass. There, only the link's time beyond twice the rest of the step counts. */
 #include <math.h>
 #include <stdio.h>
 #include <string.h>

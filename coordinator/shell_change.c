@@ -1,5 +1,13 @@
 /* Carries out `viaduct apply`: asks the joined sites, ends the program after a save, and judges the
- * new version's start. The files have all that a new coordinator needs (base/versions.h). */
+ * new version's start. The files have all that a new coordinator needs (base/versions.h).
+ *
+ * - The parent of rank 0 reports the first step in a notice, which it repeats to each new
+ *   coordinator. If that news were lost, the trial would last, and a death days later would undo
+ *   the change.
+ * - A coordinator gives the sites 10 s to dial before it counts them as away. An `apply` just after
+ *   a restart would otherwise pass their objections.
+ * - The start after a pause does not wait for a site that the others already train without. It
+ *   would stand still for the whole `sync.between.wait`. */
 #include <stdlib.h>
 #include <string.h>
 

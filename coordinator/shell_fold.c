@@ -1,6 +1,9 @@
 /* Keeps the decision log short. Its older entries are replayed into a second core and a second
  * history, and a digest of these takes their place. So a digest holds what a replay would give,
- * whatever the live core has learned from messages. */
+ * whatever the live core has learned from messages.
+ *
+ * A digest cannot record that a resumed hub still waits for unsaved steps, so the log keeps those
+ * entries until the run trains again. */
 #include <stdlib.h>
 #include <string.h>
 

@@ -1,5 +1,9 @@
 /* Keeps the HTML report of an unchanged program current. A thread writes it, so that no decision
- * waits for the logs and metrics that it reads. */
+ * waits for the logs and metrics that it reads.
+ *
+ * An open report finds its updates through a hidden frame, because a browser lets no script read a
+ * local file. The frame sends only the time of its making, so another local file learns nothing
+ * from it. A reload by a timer would end on an error page whenever a mount drops. */
 #include <stdlib.h>
 
 #include "coordinator/shell.h"

@@ -1,7 +1,12 @@
 /* What Prometheus reads. A page is made when it is asked for: counters are kept where things
  * happen, everything else is looked up. The address of the pages is in RUN/metrics-targets.json, in
  * the format of Prometheus' file_sd. RUN/state/metrics.json is the same for the run's own user:
- * other users cannot enter RUN/state. */
+ * other users cannot enter RUN/state.
+ *
+ * - Metrics never stop a run. `RUN/metrics-targets.json` disappears at a graceful end and stays
+ *   after a failure, so `up == 0` means trouble.
+ * - Counters start at 0 with each coordinator, as Prometheus expects. Totals of the run are gauges,
+ *   because a rollback lowers them. */
 #include "coordinator/shell.h"
 
 #include <errno.h>

@@ -1,4 +1,8 @@
-/* Admits an agent only with the run's version, and gives that version to `viaduct join`. */
+/* Admits an agent only with the run's version, and gives that version to `viaduct join`.
+ *
+ * The check is at the agent's join, and not at `apply`. A resume, a return to the version before,
+ * and a site that was away all take the same path. A kill while a site fetches the version leaves a
+ * hash that no run has. */
 #include "coordinator/shell_versions.h"
 
 #include <stdlib.h>

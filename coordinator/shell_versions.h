@@ -1,5 +1,5 @@
-/* The coordinator's part in the versions of an unchanged program (docs/design/versions.md). In a
- * run without versions, these functions do nothing. */
+/* The coordinator's part in the versions of an unchanged program (docs/design/process-group.md).
+ * In a run without versions, these functions do nothing. */
 #ifndef VIADUCT_COORDINATOR_SHELL_VERSIONS_H
 #define VIADUCT_COORDINATOR_SHELL_VERSIONS_H
 

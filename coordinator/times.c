@@ -1,4 +1,10 @@
-/* Adds up the times that the ranks of a script tell of each step. Pure. */
+/* Adds up the times that the ranks of a script tell of each step. Pure.
+ *
+ * Measuring must not delay a step. So workers report their times after the step, in a message for
+ * which no commit waits.
+ *
+ * The wait for a site needs no common clock. The site that comes last to an exchange spends the
+ * least time in it. That time is the link's, and the other sites have waited for the rest. */
 #include "coordinator/times.h"
 
 #include <math.h>

@@ -1,4 +1,11 @@
-/* Every kernel that a device runs by id. */
+/* Every kernel that a device runs by id.
+ *
+ * To add a kernel:
+ *
+ * 1. Write it in a `.cu` file, and its parameters in `kernel_abi.h` or `layers_abi.h`.
+ * 2. Add it to `DEVICE_KERNELS` in `kernel_ids.h`.
+ * 3. Write its CPU twin, and a function that chooses the grid and calls `stream_kernel`.
+ * 4. Compare both in a test in `tests/gpu/`, and in a case of `device/proof.c`. */
 #ifndef VIADUCT_DEVICE_KERNEL_IDS_H
 #define VIADUCT_DEVICE_KERNEL_IDS_H
 

@@ -5,7 +5,10 @@
  * start in a row uses less, and the fourth, the last before a run gives up, nothing.
  *
  * A process is one worker, so it has one such state. Any thread may call. Before gpu_trust_begin,
- * the other calls do nothing. */
+ * the other calls do nothing.
+ *
+ * Only repeated crashes select a simpler path, because the CPU is too slow to be chosen after one
+ * bad start. */
 #ifndef VIADUCT_DEVICE_TRUST_H
 #define VIADUCT_DEVICE_TRUST_H
 

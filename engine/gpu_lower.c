@@ -1,5 +1,8 @@
 /* Turns a graph into calls of device/layers.h. Images keep the order of the graph (NCHW). So the
- * weights need no packing, and flattening needs no call. */
+ * weights need no packing, and flattening needs no call.
+ *
+ * An own kernel computes the weight gradient of narrow convolutions, because the deterministic
+ * engines of cuDNN 9.19 cannot split those long sums. */
 #include <stdlib.h>
 #include <string.h>
 

@@ -1,4 +1,7 @@
-/* The engine on a GPU against the engine on the CPU, with one lane of the user's model and data. */
+/* The engine on a GPU against the engine on the CPU, with one lane of the user's model and data.
+ *
+ * A lane is compared with a tolerance, and with three sets of weights. Near a tie, rounding changes
+ * which value a ReLU passes on. */
 #include <math.h>
 #include <stdlib.h>
 #include <string.h>

@@ -10,7 +10,21 @@
  *   serving/MODEL/                    manifests and Dockerfile of the champion
  *
  * SQLite's write lock is the registry's one lock: it dies with its process, whatever that leaves is
- * swept or completed by the next one. */
+ * swept or completed by the next one.
+ *
+ * - SQLite uses a rollback journal, not WAL, because a registry may be on a network file system,
+ *   and some users may only read it.
+ * - Only promoted versions are in the server's folder, because Triton would serve every version
+ *   that it finds.
+ * - A served folder is never edited. A version is renamed into place. The new `config.pbtxt` gets a
+ *   later time, because Triton compares times.
+ * - `champion` is served as MODEL, other aliases as MODEL.ALIAS. With one name for two versions,
+ *   the server would choose the higher one.
+ * - A version is copied without the lock, so a large model delays no rollback.
+ * - `promote` scores both versions on the champion's evaluation. A run with shuffled labels would
+ *   win on its own.
+ * - The log is a chain of hashes, which each check replays. Anyone who can write the database can
+ *   forge it, unless the newest hash is kept elsewhere. */
 #ifndef VIADUCT_EXPORT_REGISTRY_H
 #define VIADUCT_EXPORT_REGISTRY_H
 

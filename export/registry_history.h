@@ -1,5 +1,13 @@
 /* The history that registries share through their copies: a set of events, which only grows. Where
- * an alias stands is a function of that set, so the order of exchanges does not matter. No I/O. */
+ * an alias stands is a function of that set, so the order of exchanges does not matter. No I/O.
+ *
+ * - Registries share a set of events, not a database. A copied database would overwrite the
+ *   rollback of a site that was cut off. Each move of an alias names the earlier moves that its
+ *   writer knew, and the alias's version is computed from the set of all moves. A rollback wins a
+ *   conflict, because its version has served before.
+ * - A copy needs no lock. rclone has no conditional write. So a history file has its hash as its
+ *   name, and is deleted only after a larger one contains it. Version numbers need one writer, so a
+ *   clone registers nothing. */
 #ifndef VIADUCT_EXPORT_REGISTRY_HISTORY_H
 #define VIADUCT_EXPORT_REGISTRY_HISTORY_H
 

@@ -1,4 +1,7 @@
-/* Keys of Slurm: what a site that is `via: slurm` asks for, and how the job's end is met. */
+/* Keys of Slurm: what a site that is `via: slurm` asks for, and how the job's end is met.
+ *
+ * `sbatch` options come from a table. A free list would accept `output`, `signal` or `array`, which
+ * break runs. A second table has the refused options with their reasons. */
 #include <stdlib.h>
 #include <string.h>
 

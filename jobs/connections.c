@@ -2,7 +2,11 @@
  *
  * A NAT needs a port for each. If a site would exceed its `connections`, the run first does without
  * those that carry no data (job_saves_connections). If that is not enough, each rank of the site
- * uses only some servers: python/viaduct/common/messages/relays.py chooses them. */
+ * uses only some servers: python/viaduct/common/messages/relays.py chooses them.
+ *
+ * These servers follow from the rank's place, so two ranks that exchange a slice have a server in
+ * common. One multiplexer per node would also save connections, but each byte would pass one more
+ * process. */
 #include <stdio.h>
 #include <string.h>
 

@@ -3,7 +3,10 @@
  * A server has one thread, and one connection to each partner. Their number is fixed before a
  * script has built its model, and before a Slurm job or a joined site has a machine. So it follows
  * the largest node in the spec. Each site adds up the whole model, so all get the same number.
- * The model later decides how many of them work (placement_shards). */
+ * The model later decides how many of them work (placement_shards).
+ *
+ * Threads inside one server would not help, because one connection would still limit a long
+ * link. */
 #include <limits.h>
 #include <stdlib.h>
 

@@ -1,4 +1,4 @@
-/* Chooses the files that travel with a program: docs/design/sites-and-launchers.md has the rule. */
+/* Chooses the files that travel with a program: docs/design/security.md has the rule. */
 #ifndef VIADUCT_JOBS_TRAVEL_H
 #define VIADUCT_JOBS_TRAVEL_H
 

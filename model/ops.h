@@ -1,5 +1,25 @@
 /* The table of operations: one row each. Builders append a node with its output edges, shapes
- * worked out by the row's rule. */
+ * worked out by the row's rule.
+ *
+ * To add an operation:
+ *
+ * 1. `model/model.h`: the operation and its gradient operations in `enum op`.
+ * 2. `model/ops.c`: a row in `op_table` with its ONNX name, number of inputs, shape rule and
+ *    gradient rule.
+ * 3. `model/family.c`: a model family that uses it.
+ * 4. `engine/kernels.h`: kernels in `enum kernel_id`, with a struct of their parameters.
+ * 5. `engine/kernels_body.h`: the kernels and their rows in `TABLE`. This file is compiled once per
+ *    instruction set.
+ * 6. `engine/lower.c`: a case in `lower_node`, which turns the node into kernel calls.
+ * 7. `model/onnx_write.c`: a case in `onnx_attributes`, if the operation has attributes in ONNX.
+ * 8. For quantized exports: `model/fold.c`, `model/onnx_qdq.c` and `engine/int8_lower.c`. Without
+ *    them, quantization refuses the model with an error that names the operation.
+ * 9. Tests: the operation in double precision in `tests/unit/engine/twin.h`, and a model with it in
+ *    `test_gradients` of `tests/unit/engine/engine_test.c`. The test compares gradients with finite
+ *    differences. `tests/oracle/parity.py` compares with PyTorch.
+ * 10. For GPUs: a layer in `device/layers.h`, its kernel in `device/cuda/layers.cu`, a case in
+ *     `engine/gpu_lower.c`, and a twin in `tests/gpu/layers_test.c`. Without them, a GPU refuses
+ *     the model with an error that names the operation. */
 #ifndef VIADUCT_MODEL_OPS_H
 #define VIADUCT_MODEL_OPS_H
 

@@ -3,7 +3,18 @@
  *
  * The memory is a sealed memfd. It begins with flags: the receiver raises one when it has mapped
  * the file, and lowers that of a cell when it is done with it. So neither needs a message, and
- * nobody waits: without a free cell, a payload takes the socket. */
+ * nobody waits: without a free cell, a payload takes the socket.
+ *
+ * - A file belongs to one connection, although that costs the sender a copy. A receiver may hold a
+ *   message after the connection has ended. With one pool per process, the sender could overwrite
+ *   that message.
+ * - The sender allocates a cell's pages before it uses them. It can then take the socket if the
+ *   system refuses. A failed page fault would end the process. The memory limit of a cgroup gives
+ *   no refusal, and counts cells like other memory.
+ *
+ * The receiver maps only a file of the exact size that is sealed against shrinking. A sender can
+ * still change a message after it has sent the frame. So the server copies the list of receivers
+ * before it checks that list, and never interprets the rest. */
 #ifndef VIADUCT_NET_CELLS_H
 #define VIADUCT_NET_CELLS_H
 

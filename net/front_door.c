@@ -4,7 +4,11 @@
  *
  *   accepted --ClientHello whole, name known--> passed on, forgotten here
  *            --not whole yet--> waits, looked at again when more has come
- *            --no TLS, no name, unknown name, 5 s over, crowded out, gone--> closed and counted */
+ *            --no TLS, no name, unknown name, 5 s over, crowded out, gone--> closed and counted
+ *
+ * When too many clients wait, a new one replaces the oldest. A real client needs one round trip, so
+ * a flood mostly replaces itself. A ClientHello may span several packets, as post-quantum keys
+ * often make it. */
 #include <errno.h>
 #include <poll.h>
 #include <stdio.h>

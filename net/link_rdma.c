@@ -5,7 +5,14 @@
  *   3. An end that has sent and received READY writes its TLS records to the queue pair.
  *
  * Until it has sent READY, an end answers any failure with DECLINE, and the link stays on TCP. A
- * later failure ends the link. The socket stays open, because it reports the death of the peer. */
+ * later failure ends the link. The socket stays open, because it reports the death of the peer.
+ *
+ * - No memory is registered for remote access. An attacker on the fabric can end or stall a link,
+ *   but cannot read or change it.
+ * - A sender needs a credit, so a busy peer causes no retries, and is not taken for dead.
+ * - There is no librdmacm. It needs IP addresses on the fabric, and its messages are not
+ *   authenticated.
+ * - `VIADUCT_RDMA` is no key of the spec, because device names belong to a host. */
 #include <errno.h>
 #include <poll.h>
 #include <stdio.h>

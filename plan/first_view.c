@@ -1,5 +1,10 @@
 /* The first view of a run, and the lanes when other sites work than were planned. The core of the
- * coordinator calls this, and the plan shows it. Pure. */
+ * coordinator calls this, and the plan shows it. Pure.
+ *
+ * - A single site can have parameter servers. With `ps_shards: 2` or more, each shard has a replica
+ *   in another process there, so the death of one loses no step.
+ * - An empty shard reports too. Its own worker sends that report, or worker 0 if parameter servers
+ *   store the shards. */
 #include <string.h>
 
 #include "base/base.h"

@@ -2,7 +2,10 @@
  * h->weights and h->slots become a copy that host_fetch updates on demand.
  *
  * Frozen blocks stay on the host. The others keep the arena's padding, so one copy moves a run
- * of them. Each operation waits for the stream, so nothing is published before a fault shows. */
+ * of them. Each operation waits for the stream, so nothing is published before a fault shows.
+ *
+ * The shard moves after the first backward pass, so it takes only spare memory. The workers vote on
+ * its copies in shared memory, because a restart needs one version from all of them. */
 #include <stdlib.h>
 #include <string.h>
 

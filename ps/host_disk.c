@@ -1,5 +1,8 @@
 /* What the disk's thread does for a copy of a shard: reads the base of a generation, writes
- * checkpoint parts. */
+ * checkpoint parts.
+ *
+ * Saving needs no pause. The disk thread writes from the live memory, and a step first copies each
+ * block that the disk still lacks. `fork()` is fragile with threads and TLS. */
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>

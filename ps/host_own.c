@@ -1,5 +1,14 @@
 /* The host in an own-loop run: a version is the sum of one round, and every payload is sparse
- * (base/sparse.h). There are no weights, slots, seeds or checkpoint parts. */
+ * (base/sparse.h). There are no weights, slots, seeds or checkpoint parts.
+ *
+ * Two shortcuts keep the link busy. Unit tests and runs with kills cover them, but the simulator
+ * does not.
+ *
+ * - A primary forwards each piece when it arrives. After a new view or connection, it sends the
+ *   whole contribution again.
+ * - A rank fetches large sums before their commit. These early sums name their contributions, and
+ *   count only if the published record names the same ones. The server keeps the contributions,
+ *   because the round may still get another cover. */
 #include <stdlib.h>
 #include <string.h>
 

@@ -1,5 +1,9 @@
 /* Links to slots. Each process sends over links that it dialled itself and takes messages from
- * those that others dialled: so a link has one owner. */
+ * those that others dialled: so a link has one owner.
+ *
+ * Contributions and weights travel in pieces of at most 4 MiB, so a decoder never allocates much
+ * for an unknown peer. A connection may queue 16 times the model. With a fixed limit, a large
+ * transfer would fail at the same place each time. */
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>

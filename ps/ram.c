@@ -1,5 +1,8 @@
 /* Two places in a shared-memory segment: while one is written the other stays whole, so a process
- * may die at any moment. */
+ * may die at any moment.
+ *
+ * Restarted workers never continue from the last version of a phase. Its checkpoint is written only
+ * when that version is made, so the run would wait for it forever. */
 #include <errno.h>
 #include <fcntl.h>
 #include <stdlib.h>

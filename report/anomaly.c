@@ -3,8 +3,8 @@
  *
  * A median deviation alone is not enough: steps that all take 40.0 ms have almost none, so it has a
  * floor; and a step that takes three times as long as usual because a disk was busy is no news, so
- * a value must also be out of proportion. Both limits come from runs on crowded machines
- * (docs/design/protocol.md). */
+ * a value must also be out of proportion. Both limits come from runs on crowded machines.
+ * Steps with a change of membership do not count. */
 #include <math.h>
 #include <stdlib.h>
 #include <string.h>

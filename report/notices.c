@@ -1,4 +1,9 @@
-/* The notices in the book of a run. */
+/* The notices in the book of a run.
+ *
+ * - A report keeps the first 100 notices, and 100 later ones. To make room among the later notices,
+ *   it drops the oldest notice of the most frequent kind.
+ * - A notice is resolved only by something that the coordinator has seen, such as a later copy, and
+ *   never by its age. A warning that is hidden by mistake costs more than one that stays. */
 #include <stdlib.h>
 #include <string.h>
 

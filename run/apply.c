@@ -1,5 +1,8 @@
 /* It works through files of the run directory, so it also works on a cluster's login node. The
- * coordinator and `viaduct run` make the change, whatever becomes of this process. */
+ * coordinator and `viaduct run` make the change, whatever becomes of this process.
+ *
+ * A resume whose ranks cannot share the batch is not refused. The program may adapt by itself, and
+ * a resume has no `--force`. It warns at once, and a failure restores the run. */
 #include "run/apply.h"
 
 #include <stdlib.h>

@@ -1,5 +1,16 @@
 /* A joined site takes each version of the run, and keeps what is its own: its overrides, its
- * folders, its keys, and the files that a person has edited there. */
+ * folders, its keys, and the files that a person has edited there.
+ *
+ * - A site keeps its overrides and its edited files. Sites need their own data paths, and no
+ *   command may destroy a person's work. `apply` refuses if they hide the change.
+ * - An edited key of a site's `spec.yaml` counts as an override. The rest of that file must follow
+ *   the run, such as the list of sites.
+ * - A site sets aside the received files that the new version lacks. A program that looks for an
+ *   optional module or file would find it at some sites only.
+ * - The modification time of a received file lies in a later second than that of the file that it
+ *   replaces. Python reuses a module's bytecode if the source file has the same size and the same
+ *   modification time in whole seconds. A site could otherwise run the code of a version that it
+ *   has just left. */
 #include "run/join_version.h"
 
 #include <errno.h>

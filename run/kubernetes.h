@@ -1,5 +1,8 @@
 /* A site with `via: kubernetes`: an indexed Job whose pods run `viaduct join`. The supervisor
- * submits, watches and deletes it with kubectl. Kubernetes places and replaces the pods. */
+ * submits, watches and deletes it with kubectl. Kubernetes places and replaces the pods.
+ *
+ * Further settings of a pod come as a patch of the Job, because a key of the spec for each field
+ * would never be complete. */
 #ifndef VIADUCT_RUN_KUBERNETES_H
 #define VIADUCT_RUN_KUBERNETES_H
 

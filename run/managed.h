@@ -1,4 +1,17 @@
-/* `viaduct run --managed`: one command that starts a run, continues it, or leaves it ended. */
+/* `viaduct run --managed`: one command that starts a run, continues it, or leaves it ended.
+ *
+ * It decides from the run directory alone, because a service manager forgets exit codes at a
+ * reboot. It decides again when it has the directory's lock, since another start may have ended the
+ * run meanwhile.
+ *
+ * - `report.json`: A completed or failed run stays ended. With a recovery run, that run's report
+ *   counts.
+ * - `state/held`: Only a person may resume. `viaduct stop` writes this file first, so the stop also
+ *   counts if the hub is down or gets only a signal.
+ * - `state/managed`: At a stop that no person asked for, the agents get a message that makes them
+ *   wait for the next start.
+ * - `state/attempt`: The highest `--attempt` so far. A flag such as `--resume` would stay in the
+ *   service's command, and undo each later stop. */
 #ifndef VIADUCT_RUN_MANAGED_H
 #define VIADUCT_RUN_MANAGED_H
 

@@ -1,5 +1,8 @@
 /* The files are RUN/state/gang-SITE.call, .host.RANK, .place.RANK and .ended.RANK. Each begins with
- * the name of its MPI job, so that those of an earlier job never count. */
+ * the name of its MPI job, so that those of an earlier job never count.
+ *
+ * The supervisor numbers the hosts and chooses their addresses, before anything listens. Host names
+ * are the last choice, because they often lead to the loopback interface. */
 #include "run/mpi_hosts.h"
 
 #include <arpa/inet.h>

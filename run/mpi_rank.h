@@ -1,6 +1,11 @@
 /* A process that mpirun started, once its gang may begin: it launches the rank's worker and stays
  * beside it until the run has ended. A worker that is killed is an exit code of this process then,
- * so that mpirun's is one that means something. */
+ * so that mpirun's is one that means something.
+ *
+ * - After Ctrl-C or SIGTERM, `mpirun` allows one second, which ends early when any process exits.
+ *   So the others wait until rank 0 has written `state/gang-told`. SIGUSR1 has no such limit.
+ * - `mpirun` also sends SIGTERM when it loses a node. Rank 0 cannot distinguish that from a stop,
+ *   so a joined site then leaves without the event `dead`. */
 #ifndef VIADUCT_RUN_MPI_RANK_H
 #define VIADUCT_RUN_MPI_RANK_H
 

@@ -1,4 +1,7 @@
-/* `--from` with an empty run directory. The checkpoint is copied: its own run may prune it. */
+/* `--from` with an empty run directory. The checkpoint is copied: its own run may prune it.
+ *
+ * `--from` does not try the script first, because the machine that starts the run may lack the data
+ * and the GPUs. So a refusal moves the checkpoints back. */
 #include "run/origin.h"
 
 #include <dirent.h>

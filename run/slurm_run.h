@@ -1,5 +1,13 @@
 /* A run inside a Slurm job: what the start before it fell to, what a signal means, and whether the
- * job is started again when this one ends. */
+ * job is started again when this one ends.
+ *
+ * `state/stop` keeps only the first cause of a stop, which may be Slurm's signal. So `viaduct stop`
+ * also writes `state/held`, and a requeued job then ends without training.
+ *
+ * Without a grace time, Slurm requeues a preempted job itself, and only `sacct` knows why. If Slurm
+ * requeues a job whose old processes still run, the new start takes over. Slurm signals a
+ * preemption with a grace time only to steps, so a joined job's batch script learns of it from a
+ * mark in the site's folder. */
 #ifndef VIADUCT_RUN_SLURM_RUN_H
 #define VIADUCT_RUN_SLURM_RUN_H
 

@@ -1,5 +1,17 @@
 /* Finds the hub that has taken a run over and has kept a reusable token. The search goes only to
- * the addresses that the token already uses. All functions accept NULL, and then find nothing. */
+ * the addresses that the token already uses. All functions accept NULL, and then find nothing.
+ *
+ * With `viaduct takeover --token`, the person gives the new hub a site's reusable token. A machine
+ * without a coordinator asks for its new token every few seconds. An old hub asks the same question
+ * before each resume, and refuses to start if a later hub answers. Both ends give proofs:
+ *
+ * - The hub shows its site's certificate from the authority that the machine trusts so far. The
+ *   machine's access list must allow that key. Schedulers and earlier machines have copies of the
+ *   token.
+ * - The hub's answer contains the token's secret. Otherwise each site could pose as a hub to the
+ *   others.
+ * - The machine shows its token's certificate, and sends a hash of that key's ID and the secret. A
+ *   false hub must neither learn the secret nor pass the question on. */
 #ifndef VIADUCT_RUN_SUCCESSOR_H
 #define VIADUCT_RUN_SUCCESSOR_H
 

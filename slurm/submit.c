@@ -1,5 +1,9 @@
 /* Submits the job of a run exactly once. If the answer of sbatch is lost, the controller may still
- * have the job. So the queue is asked before each further attempt. */
+ * have the job. So the queue is asked before each further attempt.
+ *
+ * A command of Slurm that times out has not necessarily failed. Slurm may still do what was asked.
+ * The path of its script identifies a run's job in the queue, because names and comments belong to
+ * the user. */
 #include <stdlib.h>
 #include <string.h>
 #include <sys/stat.h>

@@ -1,5 +1,21 @@
 /* Who may do what in a run: the table of roles, and the list of keys and revocations. access.c
- * decides without I/O, and access_file.c keeps the list in RUN/state/access. */
+ * decides without I/O, and access_file.c keeps the list in RUN/state/access.
+ *
+ * - A stored run may have keys that its list lacks. Such keys work until the first revocation at
+ *   their site.
+ * - A node's certificate names the key of its folder. The list has only that key, so it does not
+ *   grow with nodes and their replacements.
+ *
+ * Rejected:
+ * - CRLs or OCSP. They apply only at a handshake, and each renewal would add a serial number.
+ * - The role in the certificate. A lower role would apply only after days.
+ * - The list in the decision log. A resume may set that log aside, and a stopped run could not
+ *   revoke.
+ * - No key in the folder of several nodes. A scheduler may replace all nodes at once, and has no
+ *   new token.
+ * - Tokens that expire soon. A job may wait for weeks, and the token of a recovery run waits for
+ *   the whole training.
+ * - Certificates for Prometheus that expire soon. Prometheus cannot renew a copied file. */
 #ifndef VIADUCT_BASE_ACCESS_H
 #define VIADUCT_BASE_ACCESS_H
 

@@ -129,7 +129,7 @@ def test_broken_links_and_forgotten_pages_fail_the_build(root, config, tmp_path)
     ("docs/manual/hub.md", "Two workers use the door.", 2),
     ("docs/manual/hub.md", "Two ranks use the gateway. Set `worker` and `door`.", 0),
     ("docs/guide/machines.md", "Two workers use the door.", 2),
-    ("docs/design/hub.md", "Two workers use the door.", 0)])
+    ("docs/design/sites.md", "Two workers use the door.", 0)])
 def test_lint_holds_the_manual_to_its_glossary(root, page, text, findings):
     check = runpy.run_path(str(root / "tests/prose.py"))["check"]
     assert len(list(check(page, [(1, text)]))) == findings

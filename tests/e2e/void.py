@@ -1,5 +1,5 @@
 """A checkpoint that the run took back: it was decided while only one site held it, that site fell silent, and the run rolled back below it. Its folder is still
-there when the run is resumed; the log says that it is void, and the resume begins below it (docs/design/equal-weights.md)."""
+there when the run is resumed; the log says that it is void, and the resume begins below it (docs/design/lanes.md)."""
 import os
 import shutil
 import signal

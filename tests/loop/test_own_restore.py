@@ -1,4 +1,4 @@
-"""Each way into an own loop uses the store: the table in docs/design/object-stores.md."""
+"""Each way into an own loop uses the store: the table in docs/design/storage.md."""
 import contextlib
 import glob
 import json

@@ -1,4 +1,4 @@
-"""Each way into a run with lanes uses the store: the table in docs/design/object-stores.md."""
+"""Each way into a run with lanes uses the store: the table in docs/design/storage.md."""
 import os
 import re
 import shutil

@@ -2,6 +2,10 @@
 
 The spare imports PyTorch's compiler, which a fresh interpreter imports with its first optimizer.
 Until the script imports it too, such a change would have no effect, although it should.
+
+If the script or a module beside it names one of those variables, the spare leaves that import to
+the ranks. At a change by other code, the rank starts again in a fresh interpreter, and so do all
+later ranks of that node.
 """
 from __future__ import annotations
 

@@ -2,6 +2,24 @@
 
 At that moment the fork checks that a real import would give the same result. So the script may set
 variables and change sys.path first, and Viaduct's patches find their modules in the usual order.
+
+- The script sets a variable before an import. The variables that the import has read must have
+  their recorded values. If it has loaded a shared library, so must all others, except those of the
+  rank and the start.
+- The script changes `sys.path`, or provides a module. Each loaded package must still come from the
+  same file, and each missing one must still be missing.
+- The script replaces a function that a later import takes. The fork compares those functions.
+  Viaduct's own patches are given to the modules that have taken the name.
+- An import draws from Python's generator, as Lightning's does. The script must not have seeded or
+  used that generator before.
+- An import has effects outside its modules. Its variables, output, exit handlers and changes of
+  earlier packages come when the program makes it. One that sets a signal handler or the root logger
+  is left to the fork.
+
+If a check fails before the rank has its process group, the process starts again as a fresh
+interpreter, and its record makes a new spare. After that moment all ranks restart, and later spares
+of that rank stop before that import. If a fork ends before its first step, for whatever reason, the
+rank's next start is fresh. So a fault that only forks have never ends a run.
 """
 from __future__ import annotations
 

@@ -2,6 +2,29 @@
 
 agent/spare.c starts it with the number of a socket and the script's command line. It answers in
 lines: `ready MODULES`, `forked PID`, or `fresh REASON` if ranks need a fresh interpreter.
+
+With `parallel: script` the spare starts with torchrun's variables of the node's first rank. So its
+imports may read what all ranks of the node share, such as `WORLD_SIZE`. Each fork gets its own rank
+and the port of its incarnation.
+
+Each risk to a fork has a measure:
+
+- The script prepares the import of torch. The spare reads the script. Only constants and known
+  imports may precede `import torch` (`spare/script.py`).
+- The order of imports matters. The spare runs the script's own statements, up to the first other
+  one.
+- An import opens a GPU or a file, starts a thread, or draws random numbers. The spare checks after
+  each statement (`spare/preload.py`). It starts again and stops before that statement. The thread
+  of pyarrow's allocator does not count, because jemalloc supports forks.
+- An import reads a variable of the worker. Lookups in `os.environ` are recorded, and each fork
+  compares them.
+- Thread pools count cores during the import. The spare runs on the first worker's cores. A fork
+  needs as many. Variables that make OpenMP bind threads rule out forks.
+- Forks share their random numbers. Each fork seeds the generators of Python, NumPy and PyTorch from
+  the system, and each `random.Random` that an import has made without a seed.
+- The script is edited during the run. Each fork reads it again, and compares its imports.
+- Code of the user runs before the script. A `sitecustomize` module other than Viaduct's, or a
+  wrapper script as `python3`, rules out forks.
 """
 from __future__ import annotations
 

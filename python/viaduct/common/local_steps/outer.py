@@ -6,6 +6,19 @@ Each site trains by itself, and an outer optimizer applies the mean change. This
 A merge rounds the common weights to store them in 16-bit weights, and a site's next change is
 measured from the rounded values. Otherwise the next round would undo each mean change below half of
 the weights' resolution.
+
+These alternatives to `outer: auto` were rejected:
+
+- Half the script's rate and a momentum of 0.9, as in DiLoCo's scaling laws. Its loss was higher,
+  and it changes the script's training.
+- A momentum of 0.6 in the first 960 steps of every run. It gained less in both fine-tunings, and
+  changes long runs without a clear gain.
+- An equal mix of own and common weights at the merge. It halves the steps of the overlap, and
+  gained nothing in a whole run.
+- The tuned outer step as the default. It needs a lower rate in the script, and is unstable for
+  tensors that are sent whole.
+- An outer momentum of each site's own, which needs no delay. It amplifies the noise between the
+  sites. In a simulation, the loss was 5 % higher.
 """
 from __future__ import annotations
 

@@ -1,6 +1,9 @@
 """Times the same updates of the weights in a run and under plain torchrun, for `viaduct rehearse`.
 
 It waits for the GPU only before the first and the last of them, and records no value.
+
+Traces and a seal in each step cost time. So a further run of one site without them measures the
+time of a step. It may miss the seals that come by time.
 """
 from __future__ import annotations
 

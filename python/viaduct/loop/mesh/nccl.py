@@ -1,6 +1,11 @@
 """Makes a site's calls of the script's NCCL group. They order streams; the host goes on.
 
 All but the all-to-all use the links that DDP or FSDP2 have opened, so NCCL needs no new buffers.
+
+- The ranks meet in gloo between two batches of chunks, and while they wait for a disk. So NCCL's
+  watchdog never sees such a wait.
+- A sharded model uses a reduce-scatter, which mostly adds zeros. An all-to-all would move less, but
+  NCCL would keep buffers for each pair of GPUs.
 """
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 No optimizer's class says that. So the ranks compare hashes at each seal, and share a tensor until
 it first differs.
+
+A hash covers all bytes, because a sample can never prove equality. The ranks search for further
+equal tensors in steps 1 to 4, 16 and 64, and in every 256th step.
 """
 from __future__ import annotations
 

@@ -5,6 +5,13 @@ exchange, because one round is open at a time. So the speed of the link changes 
 
 No seal lies between departure and merge. A restart goes back to the seal that the change named, and
 repeats those steps. To seals, the journal and meetings, all this is one slow exchange.
+
+- Before the merge, a site cannot know which of its two seals is the committed one. A third slot
+  would save at most `overlap` steps.
+- A checkpoint is a seal right after a merge. To end that round without overlap would make the
+  weights depend on `checkpoint.every`.
+- The last exchange after a `break` is the plain mean of the weights, because the script may have
+  loaded its best weights.
 """
 from __future__ import annotations
 

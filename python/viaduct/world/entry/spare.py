@@ -2,6 +2,10 @@
 
 It outlives the parent that has started it, so a fork is no child of the parent that asks for it.
 A keeper between the spare and the program stands in for that parent.
+
+The keeper leads the process group, reports the exit code, and kills the group when the parent dies.
+The spare refuses a fork if a loaded file, a folder of packages, a variable, the working folder or
+the cores have changed.
 """
 from __future__ import annotations
 

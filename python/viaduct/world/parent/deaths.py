@@ -1,6 +1,11 @@
 """Decides whether an error of the program ends the run, instead of restarting it. Pure.
 
 The parent of each rank that has failed runs this core. actions.py has its interface.
+
+The errors of PyTorch for a lost peer, and of Python for a killed child, mark a rank as a victim. A
+victim's error never ends the run. This rule reads text, because the order of the deaths does not
+show the culprit. A rank that destroys its group in a `finally` block lets its peers fail before it
+does. `worker.restart: always` overrides the rule.
 """
 from __future__ import annotations
 

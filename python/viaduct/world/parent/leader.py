@@ -1,6 +1,24 @@
 """Decides when the program saves and ends, and which save then counts. Pure.
 
 The parent of rank 0 runs this core. actions.py has its interface.
+
+- The parents choose the step of a save, and ranks read it from shared memory. With local steps, no
+  call crosses the link in each step. A new collective would slow every step.
+- Inside a framework's loop, SIGTERM becomes a request, and loader processes outlast it. Slurm
+  signals every process. The frameworks' own handlers let ranks save at different steps.
+- A rank that has saved ends without unwinding its stack. A `finally` block would save or upload the
+  model as a finished one.
+- SIGTERM waits up to 5 s for a periodic save that is under way. The signal would tear that save.
+- An exit after a signal from outside stops the run, and no restart follows. The sender wanted the
+  training to end, and `timeout` would end each start again. The last save needs the same proof as
+  one on request.
+- After more than ten further steps, that stop needs an exception from the handler, or a flag that
+  the handler has raised and the program has not lowered. Steps and saves cannot tell a handler that
+  only logs from one whose flag the program reads after each epoch. So the rank compares the
+  handler's variables before and after the call.
+- A version that has made no step completes the run only if it has opened its save. An empty script
+  also exits with code 0. A version that has trained may skip the rest without a look at its save. A
+  resume of a run that has never made a step needs no such sign.
 """
 from __future__ import annotations
 

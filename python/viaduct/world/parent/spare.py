@@ -1,6 +1,15 @@
 """The parent's end of the rank's spare process: asks it for a fork, or starts a better one.
 
-entry/spare.py is the other end. docs/design/spare-process.md has the reasons.
+entry/spare.py is the other end.
+
+- Each rank has its own spare. Lightning and torchmetrics store the rank when they are imported.
+  After its first restart, the rank shares the spare's memory.
+- The spare ends with `viaduct run` or `viaduct join`, and not with the agent. `viaduct apply` ends
+  the agent. An agent in a Slurm step has no such process above it, so its spares end with it.
+- The spare waits for ten seconds of training. A short program, or one that fails at once, would
+  only pay for the imports twice.
+- A rank never waits for a spare that still imports. A fresh interpreter is hardly slower, and needs
+  no further rule.
 """
 from __future__ import annotations
 

@@ -1,6 +1,10 @@
 """Tells the parent the exit code of the rank's own process, which a shell script may hide.
 
 For example, `torchrun train.py | tee log` ends with code 0 after any error. No torch.
+
+After a restart from a save, code 1 is no failure if the process had no exception, no failed child
+and no PyTorch. That is how a shell's condition says no, and a script may find its training
+finished. A new run has no such training.
 """
 from __future__ import annotations
 

@@ -10,6 +10,9 @@ handler ends at once.
 If all ranks stay in one step, the handlers run there, because an evaluation can outlast the time
 for a save. A loop without a framework gets its signals at once, since its calls still cross the
 link.
+
+Only SIGTERM, SIGUSR1 and SIGUSR2 wait, because SIGALRM may be a timeout inside the step. A program
+that handles another signal keeps its small calls between the sites instead.
 """
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 They are pickles, like the program's own object collectives: the sites trust each other.
 A value travels as its size and its bytes, in pieces. Only a whole one reaches the unpickler.
+
+Batches travel outside all process groups, because they must not take a place in a group's order of
+calls.
 """
 from __future__ import annotations
 

@@ -2,6 +2,11 @@
 
 An exchange first gathers a site, then the sites. A reader is one data rank, such as "cloud/3".
 Ranks that hold one model together are one reader.
+
+Each rank owns some chunks of the sum, and connects only to the servers of those chunks. If a few
+ranks spoke for the others, they would hold the sums of many ranks, and pass them on once more. A
+run has at most 32 servers, because views have 32 slots, and that many servers hold the largest
+model.
 """
 from __future__ import annotations
 

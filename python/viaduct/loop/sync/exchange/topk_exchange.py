@@ -4,6 +4,9 @@ Servers cannot add such codes up. So each site has a tensor of its own beside ea
 a note, and the chunk's owner at every site decodes and adds them all. The chunk itself does not
 cross then, and on CPUs its outbox is the room for that work.
 Of a GPU, only codes reach the host.
+
+Servers do not decode the codes, because their sum is dense, and a joined site would fetch it in
+fp32. The C decoder checks each code also for a GPU, because a wrong index there ends the process.
 """
 from __future__ import annotations
 

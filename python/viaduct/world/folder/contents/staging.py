@@ -2,6 +2,14 @@
 
 Until then, a descriptor keeps a file through a rename or a deletion. Where the program would notice
 a descriptor (cached.py), the file is read by its name, and the keeper follows its renames.
+
+Viaduct gives a file of the program no further name. A hard link would change the file's ctime, and
+`tar` fails if that happens while it reads. The price on NFS is that a save gets no copy if the
+program replaces it before Viaduct has read it.
+
+A parent reads a file only while its size, time and inode are those of the batch. Programs overwrite
+in place. If one does so before the file is in the pool, its ranks wait at the next save, for at
+most 1 % of the time.
 """
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
 """Remembers how a site has left its folder, so that the next start knows what the user has deleted.
 
 An orderly end needs no room on the disk, unless the folder then lacks files of the newest copy.
+
+After a kill of the parent, only the deletions that a cut has followed are known.
 """
 from __future__ import annotations
 

@@ -4,6 +4,15 @@ The placeholder is a socket that nobody serves. The preloaded library shows it a
 asks here when a process opens it. Any other reader gets an error from the kernel.
 
 The parent makes the transfer, because some readers keep the GIL while they wait.
+
+- The program asks the keeper before it deletes, renames or overwrites a placeholder. No call
+  replaces a name only if it is unchanged. On NFS, the arrival could undo the program's change. A
+  local disk can swap two names and swap them back, but the program could open the wrong file in
+  between.
+- While a rank runs a tool that the library cannot enter, with an argument that leads to the folder,
+  new files appear only when they are whole. The tool may read the folder at any time. Tools without
+  such an argument do not count, because a logger's service runs all the time, and each call would
+  then wait for whole files.
 """
 from __future__ import annotations
 

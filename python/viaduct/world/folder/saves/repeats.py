@@ -1,6 +1,10 @@
 """Decides whether a save that no step has followed is whole. No I/O.
 
 It is if it has the files of an earlier whole save, apart from their numbers, and none is smaller.
+
+The next step replaces the copy of such a save. Until then it prunes no other copy, and never counts
+as the last one without NaN. The check for NaN comes only then, and the evaluation may have added
+lines.
 """
 from __future__ import annotations
 

@@ -9,6 +9,9 @@ so are all other files of that step, because they may lack the job's part.
 A job counts as a save from its start if its function has saved before. The other parts of a save
 may be finished before this job has opened a file. To wait for all jobs would include those of a
 data loader.
+
+Copies wait for a job for a limited number of steps. Its files are then doubtful until it ends. A
+thread for one save looks like a thread that serves all saves. The limit never makes a save count.
 """
 from __future__ import annotations
 

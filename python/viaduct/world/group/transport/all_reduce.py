@@ -2,6 +2,12 @@
 
 Two sites exchange their whole addends, which takes half a round trip. With more sites, each piece
 is added up in one place, so the bytes of a site hardly grow with their number.
+
+- A server adds only in fp32, so the sites share other operations, and plain sums of other types.
+  Gradients are fp32 or have a codec in most runs, and the result must not depend on who adds.
+- An addend holds no credit at a server. A site instead leaves at most 32 MiB of each section
+  unanswered. Sites send their open calls in different orders, so each could wait for credit with
+  the addend that another needs.
 """
 from __future__ import annotations
 
