@@ -1,5 +1,8 @@
 /* audit: verifies the audit log of a run, checks its configuration, and prints the report. It only
- * reads files, and opens no connection. */
+ * reads files, and opens no connection.
+ *
+ * A check passes only what it has seen, and all else is "not checked". It needs no key. A finding
+ * is written for a reader who does not know Viaduct. */
 #ifndef VIADUCT_AUDIT_AUDIT_H
 #define VIADUCT_AUDIT_AUDIT_H
 

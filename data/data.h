@@ -1,5 +1,11 @@
 /* data: samples from files into memory, and which sample comes when. Bytes stay uint8 until the
- * graph normalizes them. */
+ * graph normalizes them.
+ *
+ * - The sample at a position of an epoch depends only on seed, size, epoch and position. So every
+ *   worker can compute every lane.
+ * - What the feeder returns depends only on the request, not on earlier requests.
+ * - A damaged or truncated file is an error that names the byte. Limits are checked before memory
+ *   is allocated. */
 #ifndef VIADUCT_DATA_DATA_H
 #define VIADUCT_DATA_DATA_H
 

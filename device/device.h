@@ -1,7 +1,12 @@
 /* device: where tensors live and what runs on them, behind one table. Every call that touches
  * tensors takes (pointer, memory space, stream) and gives a handle with deadline and abort. The
  * CPU's stream is immediate. The fake device's pointers lie in an inaccessible range; only its
- * stream thread translates them, so whatever touches device memory from the host faults in CI. */
+ * stream thread translates them, so whatever touches device memory from the host faults in CI.
+ *
+ * - Calls on one stream run in order. A wait for a handle has a deadline and can be aborted.
+ * - A GPU cannot drop queued calls. Close the streams before you free their memory.
+ * - A kernel gets translated pointers and a copy of its parameters. It allocates nothing.
+ * - Only `cuda/` includes NVIDIA's headers or calls its libraries. `make lint` checks this. */
 #ifndef VIADUCT_DEVICE_DEVICE_H
 #define VIADUCT_DEVICE_DEVICE_H
 

@@ -1,5 +1,14 @@
 /* engine: how a graph runs. Compiling makes a memory plan and a flat, shape-specialised program:
- * nothing is allocated and no graph is walked inside a step. */
+ * nothing is allocated and no graph is walked inside a step.
+ *
+ * - On a GPU, the first lane of each size allocates memory.
+ * - The gradient of a lane depends only on weights and samples. The number of threads and workers
+ *   has no effect.
+ * - Different instruction sets and GPUs may round differently in float. Integer kernels do not, and
+ *   they match ONNX Runtime.
+ * - GPU layers have their twins in `tests/gpu/layers_test.c`, because CPUs have faster kernels. The
+ *   real cuDNN can plan for an absent GPU, so a test checks our choice of its engines.
+ * - All calls go through a stream of `device/`. */
 #ifndef VIADUCT_ENGINE_ENGINE_H
 #define VIADUCT_ENGINE_ENGINE_H
 

@@ -1,6 +1,18 @@
 /* model: what is trained. A typed graph of coarse operations, built by a family or read from ONNX;
  * shape rules, autodiff and the ONNX reader and writer are passes over it. How it runs is engine/.
- * Edges carry shape, dtype and a sharding type. */
+ * Edges carry shape, dtype and a sharding type.
+ *
+ * - Tensors have the same names in the graph, in checkpoints and in ONNX files.
+ * - Initial weights depend only on the seed. Shapes that do not fit are an error that names the
+ *   layer.
+ * - ONNX files have opset 17. `input` is float32 N x C x H x W in [0, 1], and the graph normalizes
+ *   it with constants. The output is `logits`. The metadata contain the configuration and the
+ *   labels.
+ * - The readers build the graph from that configuration and compare each node and tensor with it,
+ *   so they refuse a file that another tool changed. They allocate no more weights than a file can
+ *   hold.
+ *
+ * docs/design/lanes.md lists the traps of ONNX Runtime. */
 #ifndef VIADUCT_MODEL_MODEL_H
 #define VIADUCT_MODEL_MODEL_H
 

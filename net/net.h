@@ -1,6 +1,18 @@
 /* net: moves bytes and messages. One event loop a thread owns everything it opens; frames over TLS
  * 1.3 with mutual certificates ("tls:HOST:PORT") or Unix sockets with peer credentials
- * ("unix:/path"). libuv and OpenSSL stay behind this header. */
+ * ("unix:/path"). libuv and OpenSSL stay behind this header.
+ *
+ * - Callbacks run in the loop's thread and never block.
+ * - Both ends first send HELLO. The accepting end refuses another job, release, frame version or
+ *   role, and reports the reason. Over TLS, the certificate must contain the job and the role. A
+ *   Unix socket accepts only processes of the same user.
+ * - Wrong checksums and sizes end the link. From 32 KiB on, a payload has no checksum beside that
+ *   of TLS.
+ * - `closed()` is called exactly once per link, and never from inside `link_send` or `link_close`.
+ * - A link ends when the other machine confirms nothing. A peer that is only busy stays connected.
+ * - Each new link uses the newest certificate. A revocation ends open links.
+ * - HTTP without TLS is possible on loopback addresses only. Other clients need a viewer
+ *   certificate. */
 #ifndef VIADUCT_NET_NET_H
 #define VIADUCT_NET_NET_H
 

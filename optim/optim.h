@@ -1,6 +1,9 @@
 /* optim: the step that a committed round takes on a block of weights. Workers and parameter-server
  * shards call the same functions: each rounding is explicit, so the bits are the same on every
- * machine. */
+ * machine.
+ *
+ * The order of operations is PyTorch's. `tests/unit/optim/pytorch_test.c` compares with numbers
+ * from PyTorch, which `tests/oracle/optimizers.sh` makes. */
 #ifndef VIADUCT_OPTIM_OPTIM_H
 #define VIADUCT_OPTIM_OPTIM_H
 

@@ -1,3 +1,5 @@
+/* Reports to the keeper that the program looks into the folder, while names wait for their
+ * contents. */
 #include "preload/looks.h"
 
 #include "preload/preload.h"

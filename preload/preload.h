@@ -1,4 +1,49 @@
-/* The parts of viaduct-preload.so. README.md has the protocol and the rules. */
+/* The parts of viaduct-preload.so.
+ *
+ * The library is in LD_PRELOAD of an unchanged program. It marks the program's own writes to the
+ * files of its version. With several sites, it records what the program opens, and orders its
+ * listings. In an own loop with several sites, it only records the opens. With a
+ * `checkpoint.folder`, it holds a process that opens a file of that folder which is still on its
+ * way. Such a file is a placeholder: a socket node under the final name. A reader without the
+ * library gets `ENXIO`.
+ *
+ * The library also contains `client/exit_code.c`, for images that cannot load `libviaduct.so`. It
+ * loads into programs with musl or with AddressSanitizer. It uses only libc and is never built with
+ * a sanitizer or with `_FORTIFY_SOURCE`. A call takes no lock, no memory from `malloc` and little
+ * stack.
+ *
+ * `VIADUCT_FOLDER_PATHS` has the folder's paths, one per line, and this site's is the first.
+ * `VIADUCT_FOLDER` is a directory with `socket`, `words`, `appends` and, on NFS, `cached`. A
+ * process keeps the first values that it sees. A process sends one request line per connection, and
+ * a closed connection gives EIO. The answers are:
+ *
+ * - `size INODE`: the bytes, or `-` if that is no placeholder
+ * - `await INODE`: after the arrival, the file's present path or an empty line; or `-`
+ * - `spare INODE`, `release INODE`: an empty line; they surround a call that takes the file's name
+ *   away. `spare 0` only waits for the end of an arrival.
+ * - `read INODE`: an empty line, or none for a doubtful file. An open for reading in the folder
+ *   asks only while the first word of `words` is set.
+ * - `tool 0`: an empty line when no placeholder is left. New files come whole until the connection
+ *   closes, and until the process of a pidfd on it ends.
+ * - `touch INODE` precedes each call on a path of the folder while names wait for their contents.
+ *
+ * Limits:
+ *
+ * - A signal handler interrupts only an `open` with `O_CLOEXEC`, such as Python's. Other callers
+ *   wait on, as for a slow disk.
+ * - An arrival changes the file's inode and its directory. `cp`, `install` and `tar` would fail at
+ *   that, so their `stat` waits.
+ * - Direct system calls, `dlopen`, `execl`, `fexecve`, and libc's `lockf`, `glob`, `nftw` and `fts`
+ *   pass no wrapper. A 32-bit program gets a warning of the loader, and runs without the library.
+ * - AddressSanitizer needs `verify_asan_link_order=0`. Viaduct puts that option in front of
+ *   `ASAN_OPTIONS`, and into the library's `__asan_default_options`. A program that replaces both
+ *   must set the option itself.
+ * - `fstat` shows the real ctime, and so does `stat` of a link outside that leads to a file of the
+ *   folder. A process remembers which paths of directories lead outside, even if a link in them
+ *   changes later.
+ * - Relative paths are not rewritten. `mkdir -p` uses them, so it does not follow another site's
+ *   path. A missing ancestor of another site's path is a directory for `lstat`, and `mkdir` reports
+ *   success for it. */
 #ifndef VIADUCT_PRELOAD_H
 #define VIADUCT_PRELOAD_H
 

@@ -1,5 +1,15 @@
 /* report: what a run leaves behind for people and scripts: report.json, events.jsonl,
- * metrics.jsonl. Numbers that were not produced are null. */
+ * metrics.jsonl. Numbers that were not produced are null.
+ *
+ * - Steps and epochs count from 1.
+ * - `report.json` is replaced as a whole. The next start of the same run reads its restarts,
+ *   notices, wall time and traffic, and continues them.
+ * - After a rollback, `metrics.jsonl` and `tb/` contain each step once.
+ * - The values of a training program have an object of their own (`values`), so they cannot hide
+ *   ours.
+ * - Text of a run cannot become markup in `report.html`. The page loads no other file. It has at
+ *   most 500 kB, plus 8 kB for each logged name and for each rank whose output it shows.
+ * - Bytes that are not UTF-8 become `?`. */
 #ifndef VIADUCT_REPORT_REPORT_H
 #define VIADUCT_REPORT_REPORT_H
 

@@ -6,7 +6,12 @@
  *   ERR_DENIED     the store refuses the credentials
  *   ERR_NOT_FOUND  the store answered, and has no such file or folder
  *   ERR_CORRUPT    the store has other bytes than it should
- *   ERR_TEMPORARY  all else: it is absent, slow or full */
+ *   ERR_TEMPORARY  all else: it is absent, slow or full
+ *
+ * - Credentials reach rclone only through the environment and its own files.
+ * - A file is verified when it was read back with the right SHA-256. The store's own checksum does
+ *   not count.
+ * - A name from a store never leads out of a local folder. */
 #ifndef VIADUCT_STORE_STORE_H
 #define VIADUCT_STORE_STORE_H
 

@@ -33,7 +33,6 @@ for f in $folders; do
             *) say "$file includes \"$target\": only $to/$to.h is public" ;;
         esac
     done < <(grep -nE '^[[:space:]]*#[[:space:]]*include[[:space:]]*"' $files /dev/null)
-    [ -f "$f/README.md" ] || say "$f/README.md is missing"
     [ -f "$f/README.md" ] && [ "$(wc -l <"$f/README.md")" -gt 40 ] && say "$f/README.md has more than 40 lines"
 done
 

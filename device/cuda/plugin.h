@@ -1,4 +1,19 @@
-/* What the files of the CUDA plugin share. */
+/* What the files of the CUDA plugin share.
+ *
+ * Traps of the driver:
+ *
+ * - PyTorch's pointers and streams are valid in the primary context. Each call pushes and pops it,
+ *   so any thread may call.
+ * - The driver's waits have no deadline. So each handle has an event, which a wait polls.
+ *   Allocations, copies with pageable memory and submissions to a full queue still block without
+ *   one.
+ * - Loading a kernel can wait for a running NCCL kernel. So all are loaded when a device is opened.
+ * - Only a new process recovers from a fault. The first fault is kept, and all later calls report
+ *   it.
+ * - Freeing memory waits for the whole GPU. After a stream that hangs, the memory stays allocated.
+ *
+ * To call another function of the driver, add it to `CUDA_DRIVER` in `plugin.h` and to the fake
+ * driver. Call it between `cuda_enter` and `cuda_leave`, and pass its result to `cuda_check`. */
 #ifndef VIADUCT_DEVICE_CUDA_PLUGIN_H
 #define VIADUCT_DEVICE_CUDA_PLUGIN_H
 

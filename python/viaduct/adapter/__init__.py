@@ -1,4 +1,8 @@
-"""What the adapter of a training framework needs besides `viaduct.join` and `viaduct.Run`."""
+"""What the adapter of a training framework needs besides `viaduct.join` and `viaduct.Run`.
+
+Each name in `__all__` must keep working, so add one only if no adapter can do without it. Importing
+this package does not import PyTorch.
+"""
 from ..loop.errors import SourceError
 from .environment import Launch, Source, launch
 from .guard import ResidencyGuard

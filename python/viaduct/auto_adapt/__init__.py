@@ -1,4 +1,18 @@
-"""Adapts the trainers of a program that does not call Viaduct. See README.md."""
+"""Adapts the trainers of a program that does not call Viaduct.
+
+This serves `parallel: script`, and not `parallel: torchrun`.
+
+- `import viaduct` seeds the generators, so a program that has this line must be the first to run
+  it. `world/entry/hook/sitecustomize.py` therefore loads this package as `_viaduct.auto_adapt`,
+  which skips `viaduct/__init__.py`. Its imports are relative until a trainer is adapted.
+- The program's files decide, and not only `sys.modules`. A program may train a plain trainer first,
+  and import Viaduct afterwards, or start a second script that does.
+- `install()` also starts `loop/checks/site_size.py` and `site_rank.py`, in every program. The
+  package under its usual name takes over what that copy has found.
+- A Hugging Face trainer is adapted when its outermost constructor returns. Earlier, a subclass
+  would divide work among sites that are not connected yet. Later, the program would see one site's
+  `world_size` and number of batches.
+"""
 from __future__ import annotations
 
 import functools

@@ -1,1 +1,4 @@
-"""What all ranks and all starts of a run must have alike."""
+"""What all ranks and all starts of a run must have alike.
+
+Own loops and unchanged programs both use this. `coordinator/facts.c` compares the results.
+"""

@@ -1,1 +1,4 @@
-"""Calls into libviaduct.so."""
+"""Calls into libviaduct.so.
+
+The package and the library must be of the same version.
+"""

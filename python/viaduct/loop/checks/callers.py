@@ -41,7 +41,7 @@ SITE_KEYWORDS = ("devices", "num_nodes")
 
 @functools.cache
 def role_of(module: str) -> str:
-    """auto_adapt/README.md explains the package's second name."""
+    """auto_adapt/__init__.py explains the package's second name."""
     known = ROLES.get(re.sub(r"^_viaduct\b", "viaduct", module))
     return known or (role_of(module.rpartition(".")[0]) if module else OWN)
 

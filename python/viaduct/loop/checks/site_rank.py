@@ -15,7 +15,7 @@ from ... import patches
 from .. import planned
 from . import callers
 
-EARLY = "_viaduct.loop.checks.site_rank"        # auto_adapt/README.md explains this name
+EARLY = "_viaduct.loop.checks.site_rank"        # auto_adapt/__init__.py explains this name
 SHOWN = ("print(", 'f"', "f'", "logger.")
 
 

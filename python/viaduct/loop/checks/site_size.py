@@ -14,7 +14,7 @@ from ... import patches
 from ...imports import after_import
 from . import callers
 
-EARLY = "_viaduct.loop.checks.site_size"        # auto_adapt/README.md explains this name
+EARLY = "_viaduct.loop.checks.site_size"        # auto_adapt/__init__.py explains this name
 C10D = "torch.distributed.distributed_c10d"
 
 

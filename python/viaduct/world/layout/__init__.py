@@ -1,1 +1,1 @@
-"""Names the groups that cross the link, and a cheaper dimension. See README.md."""
+"""Names the groups that cross the link, and a cheaper dimension."""

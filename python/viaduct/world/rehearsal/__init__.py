@@ -1,1 +1,4 @@
-"""`viaduct rehearse` for an unchanged program."""
+"""`viaduct rehearse` for an unchanged program.
+
+A leg is one of its runs. A view is the user's folders as one site of a leg sees them.
+"""

@@ -1,1 +1,4 @@
-"""Lets a program save when the run asks for it, and resume with other ranks."""
+"""Lets a program save when the run asks for it, and resume with other ranks.
+
+It runs in the program, and the parent decides when. Begin in words.py.
+"""

@@ -1,1 +1,4 @@
-"""Keeps a program at the files of its run's version."""
+"""Keeps a program at the files of its run's version.
+
+No module here imports torch.
+"""

@@ -48,7 +48,7 @@ def _hook() -> None:
         from viaduct.world.entry.start import hook
         hook()
         return
-    # `parallel: script`: viaduct/auto_adapt/README.md explains the second name.
+    # `parallel: script`: viaduct/auto_adapt/__init__.py explains the second name.
     package = sys.modules["_viaduct"] = types.ModuleType("_viaduct")
     package.__path__ = [_PACKAGE]
     if os.environ.get("VIADUCT_LOOP") or os.environ.get("VIADUCT_REHEARSAL"):

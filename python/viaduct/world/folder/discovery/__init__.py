@@ -1,1 +1,1 @@
-"""Finds out where the program really saves, and whether it reads its save. See README.md."""
+"""Finds out where the program really saves, and whether it reads its save."""

@@ -1,1 +1,1 @@
-"""Passes what one process knows of the folder to others, in files and messages. See README.md."""
+"""Passes what one process knows of the folder to others, in files and messages."""

@@ -1,1 +1,1 @@
-"""Names, lists, reads and writes the files of the folder and of a copy. See README.md."""
+"""Names, lists, reads and writes the files of the folder and of a copy."""

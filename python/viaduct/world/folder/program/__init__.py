@@ -1,1 +1,1 @@
-"""What a rank does for the folder, inside the program. See README.md."""
+"""What a rank does for the folder, inside the program."""

@@ -1,1 +1,1 @@
-"""Prepares the folders of all sites before the program starts. See README.md."""
+"""Prepares the folders of all sites before the program starts."""

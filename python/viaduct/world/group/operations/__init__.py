@@ -1,1 +1,1 @@
-"""The collectives, send and recv of a group over several sites. See README.md."""
+"""The collectives, send and recv of a group over several sites."""

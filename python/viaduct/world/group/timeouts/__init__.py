@@ -1,1 +1,1 @@
-"""Time limits that pause while a rank waits for a file of another site. See README.md."""
+"""Time limits that pause while a rank waits for a file of another site."""
