@@ -1,4 +1,8 @@
-"""A real kube-apiserver on loopback, and the pods of a Job as local processes."""
+"""A real kube-apiserver on loopback, and the pods of a Job as local processes.
+
+No kubelet runs here, so the tests start the pods and write their status themselves.
+tests/cluster/kube.py has a real kubelet.
+"""
 import base64
 import contextlib
 import json

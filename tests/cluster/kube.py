@@ -1,6 +1,8 @@
 """A Kubernetes cluster in lan.py. Its one node is the guest, and its control plane is outside.
 
 A kubelet changes the settings of its kernel, so it runs only in the guest.
+
+The node has containerd, runc and one CPU, so the tests lower the resources that the pods request.
 """
 import base64
 import json

@@ -2,6 +2,10 @@
 
 The kernel is that of guest.py. Of this machine the guest sees only /usr, and cannot write to it.
 So it starts none of this machine's services. Viaduct is installed on its disk, in /usr/local.
+
+A tap device connects the guest to the other hosts of the test, and that network has no way out. A
+power cut kills the guest's kernel. That kernel does not write its cache periodically, so the cut
+loses data that a process has not synced. The disk itself loses and reorders no writes.
 """
 import compileall
 import shlex

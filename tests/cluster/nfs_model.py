@@ -1,7 +1,24 @@
 """One client of NFS 3, modelled with FUSE: python3 -m cluster.nfs_model EXPORT PID MOUNTPOINT.
 
 It mounts in the namespace of the process PID, closes its stdout, and ends with that namespace.
-All clients use the same folder EXPORT as their server. README.md lists what the model lacks.
+All clients use the same folder EXPORT as their server.
+
+The model has the caches of Linux's client for version 3. It also has stale handles, delayed writes,
+locks, and hidden names for open files that were removed. `test_nfs_operations.py` states the result
+of each operation, and passes on the model and on both real versions. If Viaduct relies on another
+operation, add it there.
+
+The model differs from Linux's NFS in these ways:
+
+- It has the type `fuse` in `statfs`.
+- It grants a lease unless the own node writes. Version 3 grants none, and 4.2 only with a
+  delegation.
+- It has no delegations, and keeps no file open for a client. Version 4.2 has both, so fewer reads
+  are stale.
+- It refuses a `flock` that does not fit the descriptor's mode, as only version 4.2 does.
+- It gives a new file no inode number that a client still knows. A real server may reuse the number
+  at once.
+- It answers without delay, and its server never fails.
 """
 import contextlib
 import dataclasses

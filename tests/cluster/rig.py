@@ -1,4 +1,28 @@
-"""The test cluster: its hosts, their networks and their disks. README.md has a picture."""
+"""The test cluster: its hosts, their networks and their disks.
+
+A Slurm cluster whose nodes share NFS, and a rented machine behind a NAT, all on this machine. Each
+host is a set of namespaces, which ends with the test. The cluster needs root.
+
+    server --+-- n0     slurmd
+     (NFS)   +-- n1     slurmd
+             +-- login  slurmctld, viaduct relay ---- router (NAT) ---- cloud  viaduct join
+
+The user `alice` has her home on NFS, and each of the three hosts has its own client with its own
+caches. The user `ubuntu` of the cloud machine has a local disk. That machine reaches only the login
+node, and no host can connect to it.
+
+up.py gives a shell on the login node. A test takes the fixture `cluster`, and runs a program with
+`Job` of job.py, whose `reference()` runs it without Viaduct on the same mounts. `CLUSTER_KEEP=1`
+keeps the cluster's files, and `TEST_PATIENCE_S` sets the limit of each wait.
+
+The hosts mount the model of NFS in nfs_model.py. Any of these tests also runs unchanged on Linux's
+own client and server, with their default caches:
+
+    tests/deps.sh long
+    python3 tests/cluster/guest.py --nfs 4.2 build/venv-oracle/bin/python -m pytest FILE
+
+That guest has one CPU and slow system calls, so it shows right or wrong but no timings.
+"""
 import compileall
 import contextlib
 import functools

@@ -1,4 +1,20 @@
-/* The execution layer: runs CUDA kernels that were compiled for the host (simt_kernel.h). */
+/* The execution layer: runs CUDA kernels that were compiled for the host (simt_kernel.h).
+ *
+ * Each kernel source compiles twice: with nvcc for the plugin, and with g++ for the fake driver
+ * (`device/cuda/kernel.cuh`). So kernels use only static shared memory, whole-block barriers and
+ * whole-warp shuffles. A CUDA thread is a coroutine here: real threads would be much slower, and
+ * would show a race only by chance. Every launch is checked, also in whole runs.
+ *
+ * - Pointers check bounds and alignment.
+ * - Shared and global memory record who read and wrote them, per allocation, so overlapping
+ *   arguments are covered. That takes 6 to 30 bytes per byte accessed. Two accesses race unless
+ *   both read, both are atomic, or a barrier of their block separates them. The values play no
+ *   part.
+ * - Two stores of one value race, too: an exception would hide a wrong index. A kernel sets a
+ *   common flag with one atomic per warp.
+ * - `make kernel-mutants` changes each index and removes each barrier. A test must fail each time.
+ * - The host misses races between two launches, and faults of nvcc. `ptx.sh` checks rounding and
+ *   vector accesses in the PTX. */
 #ifndef VIADUCT_TESTS_FAKE_SIMT_H
 #define VIADUCT_TESTS_FAKE_SIMT_H
 

@@ -1,4 +1,11 @@
-"""A user's machine, and empty machines with Debian's sshd that it can reach. README.md has more."""
+"""A user's machine, and empty machines with Debian's sshd that it can reach.
+
+Each machine is a host of the test cluster, so the tests need root. A machine has an empty home, and
+lacks rsync, a compiler, Viaduct and its libraries. Its firewall admits only SSH, and lets nothing
+out. A folder of wheels stands in for PyPI. The mock provider is a thread of the test, and the
+commands of `rent` ask it through files. `CLUSTER_KEEP=1` keeps the files below
+`/tmp/viaduct-machines-*`.
+"""
 import contextlib
 import json
 import os

@@ -1,4 +1,8 @@
-"""Tries one drawn situation after the other, and keeps the results. The next call continues."""
+"""Tries one drawn situation after the other, and keeps the results. The next call continues.
+
+It keeps them, and the files of each failure, in build/results/mixed. A failure shrinks until it
+needs each choice and event that is left.
+"""
 import argparse
 import concurrent.futures
 import importlib

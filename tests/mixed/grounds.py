@@ -1,4 +1,9 @@
-"""Draws a situation on the test cluster (tests/cluster), and plays it."""
+"""Draws a situation on the test cluster (tests/cluster), and plays it.
+
+It draws nodes, ranks and the NAT's ports, and then kills, pauses of the link, a power cut, a
+requeue or a cancelled job. Its one program has no PyTorch, and must end with the result and the
+files that it has without Viaduct. These situations do not shrink.
+"""
 import random
 import time
 from typing import NamedTuple

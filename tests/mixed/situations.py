@@ -1,4 +1,32 @@
-"""Draws a situation from a seed, and shrinks one. Pure."""
+"""Draws a situation from a seed, and shrinks one. Pure.
+
+Many faults lie where two features meet. So a situation has a script, a spec, and up to six events.
+The real program runs it, and the result must keep all invariants.py. An event comes while all ranks
+wait before a step, never after a time. Ranks and `torchrun` are forks of one process that has
+imported PyTorch. So the spare process is not tested here. Neither are GPUs, FSDP2, torchtitan or
+the export.
+
+`campaign.py --fix '{"parallel": "torchrun"}'` draws only unchanged programs. If such a program can
+save on request, a stop or a drain must repeat no step. It has these further choices:
+
+- With `shrinks`, the other sites train on without a drained site.
+- With `saver`, a plain loop saves in a thread, a pool or a process. Its file is half written and
+  closed during the next two steps, so a kill there must lead to the save before. Few seeds draw it.
+  Only the saver `queue`, and `marker` together with `lists`, may end in a stop.
+- With `lists`, the loop appends each step to a file, which must fit the save at a resume.
+- With `crash_calls`, a rank dies that many calls after a step, such as in the middle of a save.
+- With `applies`, the operator edits the program and the spec, and runs `viaduct apply`. All ranks
+  must have one edition in each step that counts, and it must be the one that `apply` has reported.
+- With `mistake`, one site has other `data`, `arguments` or `code`, or the program has an
+  `ignored-save`. The run must stop with code 3 and without an export, or send that site away, or
+  give no rank the mistake. The resume must then lose no save. With `"none"`, each stop is a false
+  one.
+
+Leave a combination out only if Viaduct refuses it by design, or if it has no meaning. Put a new
+choice into `ADDED_CHOICES`, which leaves the seeds of CI as they are. With a quorum, no site enters
+or is left behind, because it would miss the next gate. Put the shrunk situation of a mended fault
+into `test_mixed.py`.
+"""
 import dataclasses
 import json
 import random

@@ -1,4 +1,4 @@
-"""Drawn nodes, ranks and events on the test cluster give the undisturbed result: see README.md."""
+"""Drawn nodes, ranks and events on the test cluster give the undisturbed result."""
 import grounds
 import pytest
 from cluster import rig

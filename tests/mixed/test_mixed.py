@@ -1,4 +1,4 @@
-"""Drawn mixtures of a script, a spec and events keep all invariants: see README.md."""
+"""Drawn mixtures of a script, a spec and events keep all invariants. See situations.py."""
 import re
 
 import campaign

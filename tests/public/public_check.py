@@ -1,4 +1,19 @@
-"""Installs a public program, runs it under torchrun and over sites, and compares the two."""
+"""Installs a public program, runs it under torchrun and over sites, and compares the two.
+
+With two ranks, each loss and each saved tensor must have the oracle's bits. With three, the order
+of a sum differs, and the losses must agree to 1e-4. Each site must end with the oracle's file
+names, apart from the times in them.
+
+The oracle's ranks use the disks of their later sites. So each site begins with its own caches from
+an earlier run, and no spec has `accept`. Only ultralytics has `worker.local`, for the cache beside
+its data.
+
+If a program's own resume is not exact, or begins a new log, its oracle is killed and resumed at the
+same steps. If it saves in the background, the probe lets that save end before the fault.
+
+To add a program, give it a row in `public_programs.py` and a group in `tests/oracle/venv.sh`. Turn
+off its telemetry, its checks for updates and its downloads, in both places.
+"""
 from __future__ import annotations
 
 import subprocess

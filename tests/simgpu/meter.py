@@ -1,4 +1,27 @@
-"""The counters and the switches."""
+"""The counters and the switches.
+
+`switch` and `switched` take these arguments:
+
+- `pinning=False`, `streams=False`: pinning fails; new streams fail
+- `races=False`: no `Race`, only the wrong data
+- `memory_bytes`: the limit of each device
+- `stored_bytes`: Larger allocations have no storage. Work on them is only counted, and its results
+  read as zeros.
+
+`counted` has these counters:
+
+- `kernels`, `kernel_bytes`, `op:NAME`: launches, and the bytes of their arguments and results. A
+  view is none. `_foreach` operators count about as CUDA launches them.
+- `waits`: waits of the host
+- `spins`: waits of other threads than the main one for a stream, or for an event without
+  `blocking=True`. They keep a core busy.
+- `copies`, `to_host_pinned_bytes`, `to_host_pageable_bytes`: copies between host and device; the
+  same with `to_device`
+- `registered_bytes`: `cudaHostRegister`
+- `collectives`, `collective_bytes`: calls, and the larger of input and output
+- `beside:COUNTER`: the part that was not on the default stream
+- `inside_s`, `inside_cpu_s`: the simulator's own time
+"""
 import collections
 import contextlib
 import functools
