@@ -158,7 +158,7 @@ void torchrun_death(struct core *c, struct core_out *out, unsigned site, const c
     if (c->own.deaths > RELAUNCH_LIMIT && !torchrun_blames_added(c, out, why))
         core_give_up(c, out,
                      "the program died %u times without a new save between them (last, at site "
-                     "%s: %.440s)",
+                     "%s: %.440s). If preemptions are the cause, save more often",
                      c->own.deaths, c->plan.site_name[site], why);
 }
 

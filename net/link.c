@@ -147,7 +147,8 @@ static void blame_path(struct link *link, struct err *why)
     snprintf(link->silence, sizeof link->silence,
              "the connection opened, but no answer came for %u s. "
              "The network may drop large packets (a tunnel with a smaller MTU, filtered ICMP): "
-             "the next attempt uses segments of at most %u bytes",
+             "the next attempt uses segments of at most %u bytes. For full speed, correct the MTU "
+             "or allow ICMP",
              (unsigned)(waited_ms / 1000), next);
     err_set(why, ERR_TEMPORARY, "%s", link->silence);
 }

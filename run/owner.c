@@ -206,8 +206,11 @@ int rundirs_check_there(const char *dir, struct err *err)
     snprintf(path, sizeof path, "%s/state/job", dir);
     if (stat(path, &st) == 0 || (errno != ENOENT && errno != ENOTDIR && errno != ESTALE))
         return 0;
-    return err_set(err, ERR_JOB,
-                   "the run directory %s is missing: it was deleted or moved during the run", dir);
+    return err_set(
+        err, ERR_JOB,
+        "the run directory %s is missing: it was deleted or moved during the run; resume "
+        "in its new place, or start a new run",
+        dir);
 }
 
 int rundirs_beat(struct opened_run *o, const char *dir, struct err *err)

@@ -87,7 +87,8 @@ class Restorer:
         elif self.is_pending and not reason and self.answer.error and chosen not in (START, *own):
             self._link.notice("store_unread", chosen[2], (
                 f"site {self._site} takes step {chosen[2]} from another site, so the result may "
-                f"differ from an undisturbed run's: {self.answer.error}"))
+                f"differ from an undisturbed run's: {self.answer.error}. "
+                "Check that the site has rclone and the credentials"))
         self.is_pending = bool(reason)
         return asks
 

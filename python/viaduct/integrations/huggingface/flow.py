@@ -104,7 +104,8 @@ class Flow(transformers.TrainerCallback):
         if world().run.world_size != world().planned_size and (not epochs or world().has_sources):
             hooks.notice("schedule_kept", f"The Trainer makes {state.max_steps} steps, as the "
                          f"{world().planned_size} ranks of the spec would. Fewer ranks get through "
-                         "fewer epochs in these steps.")
+                         "fewer epochs in these steps. "
+                         "To train all epochs, remove sync.between.wait.")
 
     def on_step_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl,
                       **_: object) -> None:

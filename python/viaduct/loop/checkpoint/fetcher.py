@@ -209,7 +209,8 @@ class Donor:
                 except (OSError, ViaductError) as why:
                     self._link.notice("state_not_sent", ask["since"][2], (
                         f"site {self._settings.site} cannot send its checkpoint to site "
-                        f"{receiver}, and tries again: {why}"))
+                        f"{receiver}, and tries again: {why}. "
+                        "Run `viaduct ckpt verify` at the sending site"))
                     stop.wait(RETRY_S)
         except (_Broken, ViaductError):
             stop.set()      # the receiver may still wait for a first answer

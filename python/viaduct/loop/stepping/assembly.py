@@ -218,7 +218,8 @@ class Parts:
             if prepared.has_origin and others:
                 self.notices.tell("from_model_only", (
                     "--from has loaded the model of viaduct.join. Weights in state=, such as "
-                    f"'{others[0]}', begin as the script made them"))
+                    f"'{others[0]}', begin as the script made them. "
+                    "If you need them, load them in the script"))
             return Start()
         self._progress.skip_to(label["step"])
         if label["step"]:

@@ -54,7 +54,8 @@ def notices_of(changes: Changes, withholds: bool) -> Iterator[tuple[str, str]]:
         yield "state_added", (
             f"this state is new or of another class, and begins as the script made it: {text}. A "
             "schedule begins at its first step, and a copy of the model has the weights from "
-            "before the training")
+            "before the training. If it needs trained weights, fill it in the loop")
     for text in _lists(gone):
         yield "state_dropped", (f"the script no longer has this saved state, so the next "
-                                f"checkpoints lack it: {text}")
+                                f"checkpoints lack it: {text}. "
+                                "If you still need it, stop the run and add it to state= again")

@@ -196,4 +196,4 @@ class Resume(Start):
                                "Give it the whole count: the loop skips what is done.")
         if was != count:
             self._notices.tell("length_changed", f"the loop's count was {was}, and is now {count}. "
-                               "It includes what was trained before")
+                               "It includes what was trained before, so pass the total number")

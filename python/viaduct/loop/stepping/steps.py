@@ -193,7 +193,8 @@ class Steps:
             if self._position.broke:
                 self._notices.tell("round_left_open", (
                     "the script left its loop inside a round of local steps. Until run.leave(), "
-                    "each site had weights of its own"))
+                    "each site had weights of its own. "
+                    "After a `break`, call run.leave() before you save"))
             if self._overlap:
                 self._overlap.settle_last()
             else:

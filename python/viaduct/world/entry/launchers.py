@@ -47,7 +47,8 @@ def _compare_ranks(asked: int) -> None:
     if asked > 1 and asked not in (size, int(_fixed["LOCAL_WORLD_SIZE"])):
         channel.notice("launcher_ranks", (
             f"the program's launcher asks for {asked} ranks, but the spec decides: WORLD_SIZE is "
-            f"{size}. That may change the global batch and the learning rate"))
+            f"{size}. That may change the global batch and the learning rate. "
+            "Check that both suit that number"))
 
 
 def _launch_agent(_original: object, config: Any, entrypoint: str | Callable[..., Any],

@@ -45,7 +45,8 @@ def begin_again_if_local(rank: int, size: int, gpus: int) -> None:
         return
     channel.notice("local_rank_as_rank", (
         "the program gives LOCAL_RANK to init_process_group as its rank, which works only on one "
-        "node. So the ranks of other nodes run their first lines again, with LOCAL_RANK=RANK"))
+        "node. So the ranks of other nodes run their first lines again, with LOCAL_RANK=RANK. "
+        "To avoid that, pass RANK, or no rank"))
     folder, arguments, env = _origin[os.getpid()]
     sys.stdout.flush()
     sys.stderr.flush()

@@ -124,7 +124,8 @@ def _listed(differences: Sequence[Difference]) -> tuple[str, str]:
 
 def of_others(differences: Sequence[Difference]) -> str:
     return (f"{_listed(differences)[0]}. The run continues, because that is a cache, a temporary "
-            "file, a shard with a name of its own, or a file that only the site of rank 0 has read")
+            "file, a shard with a name of its own, or a file that only the site of rank 0 has read"
+            ". If it is an input, give all sites the same. Otherwise name it in worker.local")
 
 
 def of_inputs(differences: Sequence[Difference]) -> str:

@@ -37,7 +37,8 @@ def _fill(model: torch.nn.Module, tensors: Mapping[str, torch.Tensor]) -> None:
         model.load_state_dict({**{name: tied[id(each)] for name, each in own.items()
                                   if id(each) in tied}, **saved})
     except RuntimeError as why:
-        raise ExportError(f"the model of export.script is not the saved one: {why}") from None
+        raise ExportError(f"the model of export.script is not the saved one: {why}\nBuild it as "
+                          "the program does, or name its entry in `weights`") from None
 
 
 @contextlib.contextmanager

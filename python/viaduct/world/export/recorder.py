@@ -83,7 +83,8 @@ class Recorder:
                 self._note([], [])      # so that no later save is compared with an old look
             with contextlib.suppress(Exception):
                 channel.notice("no_record", "the export cannot be compared with the model that "
-                               f"trains: {type(why).__name__}: {why}")
+                               f"trains: {type(why).__name__}: {why}. "
+                               "Check the exported model yourself")
         finally:
             self._is_off = False
 

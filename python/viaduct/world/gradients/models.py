@@ -305,7 +305,7 @@ class Models:
             channel.notice("local-steps/altered", f"the program has changed '{altered[0]}' since "
                            "its optimizer's step, as by a mask or a moving average. At "
                            f"{callers.line()}, such tensors stay as they are, without the other "
-                           "sites' newest local steps.")
+                           "sites' newest local steps. Copy state_dict() before such a change.")
 
     def finish(self, models: Iterable[Model], shows: bool) -> None:
         """Closes the rounds of models that train no more.

@@ -85,7 +85,8 @@ class SlowLink:
         self._models.finish(self._models.open, shows=False)
         if not self._models.has_summed and self._meter.summed_bytes and not self._models.place.rank:
             channel.notice("slow-link/unused", "the codec or the local steps of sync.between had "
-                           "no effect: no gradients of DDP or FSDP2 have crossed the link.")
+                           "no effect: no gradients of DDP or FSDP2 have crossed the link. "
+                           "Use DDP or FSDP2, or remove these keys.")
 
 
 def _is_failing() -> bool:
