@@ -223,10 +223,11 @@ build/viaduct.1: viaduct
 	@./viaduct help --man >$@
 build/viaduct-spec.5: viaduct
 	@./viaduct schema --man >$@
-#: reference      writes docs/manual/spec.md and commands.md, after a change of the keys or the commands
+#: reference      writes docs/manual/spec.md, commands.md and notices.md, after a change of their tables
 reference: viaduct
 	@./viaduct schema --markdown >docs/manual/spec.md
 	@./viaduct help --markdown >docs/manual/commands.md
+	@./viaduct help notices >docs/manual/notices.md
 #: docs           builds the manual as a site, into build/site
 docs:
 	@bash tests/oracle/venv.sh docs

@@ -1,46 +1,347 @@
+/* The table of notices, from which `make reference` writes docs/manual/notices.md. A remedy belongs
+ * into the text of the notice. A kind stops a run only if the run would otherwise give a wrong
+ * result or lose work, and if its sender has evidence of that. */
 #include "base/notice_kinds.h"
 
 #include <string.h>
 
-/* A kind belongs here if the run would otherwise give a wrong result or lose work, and if its
- * sender has evidence of that. docs/manual/notices.md marks the same kinds. */
-const struct stopping_kind stopping_kinds[] = {
-    /* The sites would train different things. */
-    {"files_differ", NOTICE_STOPS_OR_SENDS_ANY_AWAY},
-    {"arguments_differ", NOTICE_STOPS_OR_SENDS_AWAY},
-    {"scripts_differ", NOTICE_STOPS_OR_SENDS_AWAY},
-    {"optimizers_differ", NOTICE_STOPS_OR_SENDS_AWAY},
-    {"weights_differ", NOTICE_STOPS_OR_SENDS_AWAY},
-    {"data_differ", NOTICE_STOPS_OR_SENDS_AWAY},
-    /* The ranks would not train one model on all samples. */
-    {"separate_models", NOTICE_STOPS},
-    {"local_rank_in_sampler", NOTICE_STOPS},
-    /* The weights of an unchanged program would lack the other sites' local steps. */
-    {"local-steps/undone", NOTICE_STOPS},
-    {"local-steps/folded", NOTICE_STOPS},
-    /* A restart would lose the saves. */
-    {"not_resumed", NOTICE_STOPS},
-    /* The program would read half a save, or one of two versions of a file. */
-    {"file_in_doubt", NOTICE_STOPS},
-    /* The sites' folders have not done what one disk would do. */
-    {"folder_conflict", NOTICE_STOPS},
-    /* An own loop would train something else than under torchrun, or than before its restart. */
-    {"state_not_restored", NOTICE_STOPS_OR_SENDS_AWAY},
-    {"rates_differ", NOTICE_STOPS},
-    {"loss_spans_site", NOTICE_STOPS},
-    {"seeds_repeat", NOTICE_STOPS},
-    {"epoch_cut_short", NOTICE_STOPS},
-    {"merge_undone", NOTICE_STOPS},
-    {"weights_grew", NOTICE_STOPS},
-    /* The training would count as complete, although it is unfinished. */
-    {"ended_after_signal", NOTICE_STOPS},
-    {NULL, NOTICE_INFORMS},
+static const struct notice_kind starts[] = {
+    {"no_process_group", NOTICE_INFORMS,
+     "The program has made no process group and no step, or it runs in Docker."},
+    {"separate_models", NOTICE_STOPS,
+     "Each rank trains a separate model, because it has no process group."},
+    {"launcher_ranks", NOTICE_INFORMS,
+     "A launcher asks for another number of ranks than the spec has."},
+    {"local_rank_as_rank", NOTICE_INFORMS,
+     "The program passes `LOCAL_RANK` to `init_process_group`."},
+    {"local_rank_in_sampler", NOTICE_STOPS,
+     "The program passes `LOCAL_RANK` to a `DistributedSampler`."},
+    {"file_store", NOTICE_INFORMS,
+     "The program reads a `FileStore`, which lacks the keys that other sites have written."},
+    {"files_differ", NOTICE_STOPS_OR_SENDS_ANY_AWAY,
+     "A file or module differs between the sites, or one site lacks it."},
+    {"arguments_differ", NOTICE_STOPS_OR_SENDS_AWAY,
+     "The sites differ in an argument that is no path."},
+    {"files_may_differ", NOTICE_INFORMS,
+     "The sites differ in a file such as a cache, or a large file was not compared."},
+    {"optimizers_differ", NOTICE_STOPS_OR_SENDS_AWAY,
+     "The optimizers of two sites have different settings."},
+    {"weights_differ", NOTICE_STOPS_OR_SENDS_AWAY,
+     "The weights of two sites differ by more than 1 %, or by 3 % in bf16."},
+    {},
+};
+
+static const struct notice_kind restarts[] = {
+    {"restarted", NOTICE_INFORMS, "The program has started again from a save."},
+    {"files_edited", NOTICE_INFORMS,
+     "You have edited a file, and the restarted ranks read either the edit or the run's version, "
+     "as the text states."},
+    {"version_applied|version_failed", NOTICE_INFORMS,
+     "A version from `viaduct apply` has made its first step, or has failed."},
+    {"state_of_other_step", NOTICE_INFORMS,
+     "A file such as `sampler.pt` is newer than the save, and Viaduct has no earlier version."},
+    {"not_resumed", NOTICE_STOPS,
+     "The restarted program trains without having read its save, so it would overwrite that save."},
+    {"file_in_doubt", NOTICE_STOPS,
+     "The program is about to read a file that may not belong to its save."},
+    {"folder_conflict", NOTICE_STOPS,
+     "Two sites have changed one file under a lock, or while the other held it open."},
+    {"no_save_on_request", NOTICE_INFORMS, "Viaduct cannot ask this program for a save."},
+    {"save_not_counted", NOTICE_INFORMS, "The save at a stop or a drain may be incomplete."},
+    {"save_in_background", NOTICE_INFORMS,
+     "A copy has doubtful files, and a restart that reads them stops the run."},
+    {"ended_after_signal", NOTICE_STOPS,
+     "The program has exited with code 0 after a signal from outside."},
+    {"epoch_begins_again", NOTICE_INFORMS,
+     "A resume inside an epoch reads the first batches again, or repeats `on_train_epoch_start`."},
+    {"smaller_world|other_world", NOTICE_INFORMS,
+     "The program has another `WORLD_SIZE` than in the spec or at its save."},
+    {"batch_kept|site_waits", NOTICE_INFORMS,
+     "The global batch is kept with other ranks, or a site enters after the next save."},
+    {"world_too_small", NOTICE_INFORMS,
+     "The remaining ranks cannot keep the global batch, so the run waits for an absent site."},
+    {"weights_not_finite|loss_not_finite", NOTICE_INFORMS,
+     "The weights or a logged loss are NaN or infinite."},
+    {},
+};
+
+static const struct notice_kind folder[] = {
+    {"folder_unused|no_resume_args", NOTICE_INFORMS,
+     "The spec lacks `checkpoint.folder` or `worker.resume_args`."},
+    {"folder_incomplete", NOTICE_INFORMS, "A part of a save lies outside `checkpoint.folder`."},
+    {"folder_no_match|pattern_unused", NOTICE_INFORMS, "No file matches a pattern of the spec."},
+    {"folder_not_copied", NOTICE_INFORMS,
+     "The program has saved, but Viaduct cannot copy the save."},
+    {"folder_deleted", NOTICE_INFORMS, "The newest saves were deleted, so the run goes back."},
+    {"folder_restored", NOTICE_INFORMS,
+     "Files were missing from the folder, and Viaduct has restored them from its copy."},
+    {"folder_set_aside", NOTICE_INFORMS, "Viaduct has moved files to `FOLDER.set-aside`."},
+    {"folder_differs", NOTICE_INFORMS,
+     "Several sites write a log or a settings file of the same name."},
+    {"folder_paths", NOTICE_INFORMS,
+     "The paths of `checkpoint.folder` at two sites lie inside each other."},
+    {"folder_waits", NOTICE_INFORMS,
+     "Each save pauses the training, or the folder cannot receive files."},
+    {"site_catches_up", NOTICE_INFORMS,
+     "A site lacks the newest copy. Or older saves were lost before that site had them."},
+    {"folder_unwatched", NOTICE_INFORMS, "The kernel grants no more inotify watches."},
+    {},
+};
+
+static const struct notice_kind slow_links[] = {
+    {"sharded", NOTICE_INFORMS, "The program shards or gathers tensors across the sites."},
+    {"layout", NOTICE_INFORMS, "Another order of the mesh would at least halve the traffic."},
+    {"slow-link/uncovered", NOTICE_INFORMS,
+     "Buffers or other calls add much uncompressed traffic to that of the codec."},
+    {"slow-link/unused", NOTICE_INFORMS, "The codec or the local steps had no effect."},
+    {"local-steps/calls", NOTICE_INFORMS, "A collective in each step still waits for the link."},
+    {"local-steps/inside", NOTICE_INFORMS,
+     "The calls of `sync.between.keep_inside` now stay inside each site."},
+    {"local-steps/signal", NOTICE_INFORMS,
+     "The program has installed a signal handler too late, so a save at that signal can hang."},
+    {"local-steps/tokens", NOTICE_INFORMS, "The Trainer counts tokens inside each site."},
+    {"site_idles", NOTICE_INFORMS,
+     "A site waits for a slower one during a fifth of each step or more."},
+    {"lend/shares|lend/metrics", NOTICE_INFORMS,
+     "Slower sites lend micro-batches, which changes TRL's metrics a little."},
+    {"lend/no-gain|lend/unused", NOTICE_INFORMS,
+     "Lending has not shortened the steps, or the program cannot lend."},
+    {"local-steps/reads", NOTICE_INFORMS,
+     "The program reads `state_dict()` or saves in each step."},
+    {"local-steps/average|local-steps/frozen", NOTICE_INFORMS,
+     "Merges leave out a tensor, such as a moving average."},
+    {"local-steps/outside", NOTICE_INFORMS,
+     "The program constrains its weights, and a merge does not preserve that."},
+    {"local-steps/altered|local-steps/thread", NOTICE_INFORMS,
+     "A save or an evaluation lacks the other sites' steps of the present round."},
+    {"local-steps/folded", NOTICE_STOPS,
+     "The program has folded a parameter into another one before its last merge."},
+    {"local-steps/eval-mode", NOTICE_INFORMS,
+     "A rank trains while its model is in eval mode, and has missed a merge."},
+    {"local-steps/optimizer|local-steps/reversed", NOTICE_INFORMS,
+     "A second copy of the weights may undo each merge."},
+    {"local-steps/undone", NOTICE_STOPS,
+     "The step after each merge restores the site's earlier weights."},
+    {},
+};
+
+static const struct notice_kind all_modes[] = {
+    {"site_needed", NOTICE_INFORMS,
+     "The run waits for an absent site, which may have newer steps than all others."},
+    {"steps_lost|given_up", NOTICE_INFORMS,
+     "Only an absent site had the newest steps, so the other sites repeat them."},
+    {"site_failed", NOTICE_INFORMS,
+     "A site has failed repeatedly or cannot recover, and the run has sent it away."},
+    {"proxy_refused", NOTICE_INFORMS,
+     "The proxy in `https_proxy` has refused a joined site, which keeps trying."},
+    {"few_copies", NOTICE_INFORMS,
+     "A checkpoint has fewer copies than `checkpoint.replicas` asks for."},
+    {"checkpoint_failed", NOTICE_INFORMS, "A site could not write a checkpoint."},
+    {"checkpoint_damaged|store_damaged", NOTICE_INFORMS,
+     "A copy on a disk or in a store is damaged."},
+    {"not_saved", NOTICE_INFORMS,
+     "The last step was not saved at a stop, at a drain or at the end."},
+    {"checkpoint_restored", NOTICE_INFORMS,
+     "A site lacked the newest checkpoint, and has downloaded it from a store."},
+    {"store_needed", NOTICE_INFORMS,
+     "A site waits for a checkpoint in a store that it cannot read."},
+    {"store_unread|store_lacks_site", NOTICE_INFORMS,
+     "A site has taken another site's checkpoint instead of its own."},
+    {"versions_differ", NOTICE_INFORMS,
+     "Two sites or starts have different versions of Python or of a library."},
+    {"scripts_differ", NOTICE_STOPS_OR_SENDS_AWAY,
+     "Two sites run different versions of the script or its modules."},
+    {"script_outdated", NOTICE_INFORMS,
+     "A joined site trains with its own text of one of the run's files."},
+    {"no_record", NOTICE_INFORMS, "Viaduct could not describe the model that trains."},
+    {"export_will_fail", NOTICE_INFORMS,
+     "The export will lack something, or cannot use the first save."},
+    {"overhead", NOTICE_INFORMS,
+     "The link and Viaduct's own work have taken more than a tenth of the time for 15 minutes."},
+    {"gpu_fallback", NOTICE_INFORMS,
+     "Pinned memory, a stream or NCCL did not work, so steps are slower."},
+    {"clean_up_cut", NOTICE_INFORMS,
+     "Viaduct sent SIGKILL to a rank before a restart, while its `atexit` handlers still ran."},
+    {"no_second_try", NOTICE_INFORMS,
+     "A rank had an error that may be temporary, but an MPI job cannot replace its ranks."},
+    {},
+};
+
+static const struct notice_kind logs[] = {
+    {"metric_renamed|metric_dropped", NOTICE_INFORMS,
+     "Viaduct has renamed or dropped a logged value."},
+    {"partial_line|partial_loss", NOTICE_INFORMS,
+     "After a resume, a logged loss covers only a part of the steps."},
+    {"log_history_cut|log_begins_again", NOTICE_INFORMS,
+     "After a restart, the log of a Trainer or of Lightning lacks the earlier steps."},
+    {},
+};
+
+static const struct notice_kind state[] = {
+    {"state_started_again|state_not_named|copy_not_named", NOTICE_INFORMS,
+     "A restart resets a value that `state` does not name."},
+    {"state_not_restored", NOTICE_STOPS_OR_SENDS_AWAY,
+     "A restart resets the learning rate's schedule, or a copy of the first weights."},
+    {"state_copied", NOTICE_INFORMS,
+     "New ranks draw the same numbers as another rank, from a copy of its generator or loader."},
+    {"several_loops", NOTICE_INFORMS,
+     "After a restart in a later training loop, the code between the loops runs with untrained "
+     "weights."},
+    {"buffers_differ", NOTICE_INFORMS, "A buffer of a sharded model differs between the ranks."},
+    {"script_seed_counts", NOTICE_INFORMS,
+     "The script sets its own seed, which overrides `train.seed`."},
+    {"collective_spans_site", NOTICE_INFORMS,
+     "The script or a library calls a collective, which leaves out the other sites."},
+    {"size_counts_site|rank_counts_site", NOTICE_INFORMS,
+     "The script computes with `WORLD_SIZE`, or chooses seeds, data or a task by `RANK`."},
+    {"rank_0_away", NOTICE_INFORMS,
+     "The site of rank 0 is away, so code for that rank runs nowhere."},
+    {"seeds_repeat", NOTICE_STOPS,
+     "The script has seeded PyTorch by `RANK` or `get_rank()`, and two sites have the same seed."},
+    {"loss_spans_site", NOTICE_STOPS, "The model or its loss combines the ranks of only one site."},
+    {},
+};
+
+static const struct notice_kind data[] = {
+    {"data_differ", NOTICE_STOPS_OR_SENDS_AWAY,
+     "Two sites, ranks or starts have different data. This kind also appears with an unchanged "
+     "program."},
+    {"data_not_compared|samples_not_counted", NOTICE_INFORMS,
+     "The script reads its data without `run.loader`, so Viaduct cannot compare or count the "
+     "samples."},
+    {"own_generator", NOTICE_INFORMS,
+     "The data set has its own random generator, which a restart cannot restore."},
+    {"whole_stream", NOTICE_INFORMS,
+     "Each rank must read the whole stream to get its share, which is slow."},
+    {"samples_missing", NOTICE_INFORMS,
+     "Some samples were not trained, and the report has their number."},
+    {"samples_repeated", NOTICE_INFORMS,
+     "Accelerate repeats a few samples to fill the last batches of an epoch, as it does under "
+     "`torchrun`."},
+    {"loader_wrapped", NOTICE_INFORMS, "`run.loader` got a wrapper around a `DataLoader`."},
+    {"batches_held", NOTICE_INFORMS,
+     "The script keeps batches for later steps, for example with `itertools.cycle`."},
+    {"epoch_left_early", NOTICE_INFORMS, "The script leaves an epoch before its last batch."},
+    {"epoch_cut_short", NOTICE_STOPS,
+     "The script ends an epoch after a `len(loader)` that it read when the run had more ranks."},
+    {"source_awaited|source_away|source_back", NOTICE_INFORMS,
+     "All sites that may read a source are away, or one of them is back."},
+    {"unused_option", NOTICE_INFORMS,
+     "An option in one of the script's calls of Viaduct has no effect."},
+    {},
+};
+
+static const struct notice_kind sites[] = {
+    {"lane_lost", NOTICE_INFORMS, "The other sites continue without a site."},
+    {"global_batch_changed", NOTICE_INFORMS,
+     "The number of samples per step has changed with the sites."},
+    {"gather_incomplete", NOTICE_INFORMS, "An evaluation lacks some samples."},
+    {"state_on_its_way|site_caught_up", NOTICE_INFORMS,
+     "A returning site downloads a checkpoint, or trains again."},
+    {"state_not_sent", NOTICE_INFORMS,
+     "The checkpoint for a returning site is unreadable, or five transfers have broken."},
+    {"cannot_follow", NOTICE_INFORMS,
+     "All sites pause while a returning site downloads the state."},
+    {"sites_unequal", NOTICE_INFORMS, "One site keeps waiting for a slower site."},
+    {"sites_weighted", NOTICE_INFORMS, "The sites' gradients get different weights in the mean."},
+    {"short_step", NOTICE_INFORMS, "A site's first step has accumulated too few batches."},
+    {"schedule_by_steps|schedule_unfinished", NOTICE_INFORMS,
+     "The schedule of the learning rate does not end with the training."},
+    {"schedule_kept", NOTICE_INFORMS,
+     "A Trainer's planned steps cover fewer epochs, because it has fewer ranks."},
+    {},
+};
+
+static const struct notice_kind changes[] = {
+    {"new_value_counts|sync_changed", NOTICE_INFORMS,
+     "The run uses a new value, such as another learning rate or another kind of steps."},
+    {"saved_value_counts", NOTICE_INFORMS,
+     "You have changed an initial value, such as a learning rate, but the resume has overwritten "
+     "it."},
+    {"state_added", NOTICE_INFORMS, "`state` has an entry that the checkpoint lacks."},
+    {"state_dropped", NOTICE_INFORMS, "The checkpoint has an entry that `state` no longer has."},
+    {"data_changed", NOTICE_INFORMS,
+     "The samples, or their seed, length or files, differ from those before the resume."},
+    {"length_changed", NOTICE_INFORMS,
+     "The script's loop now asks for more or fewer steps or epochs."},
+    {"schedule_changed", NOTICE_INFORMS,
+     "A Trainer's schedule has another length than before the resume."},
+    {"from_model_only", NOTICE_INFORMS, "`--from` has loaded only the model."},
+    {},
+};
+
+static const struct notice_kind local_steps[] = {
+    {"round_left_open", NOTICE_INFORMS,
+     "The script has left its loop or its epoch inside a round."},
+    {"changed_outside_optimizer", NOTICE_INFORMS,
+     "The script constrains its weights, and a merge does not preserve that."},
+    {"merge_reversed", NOTICE_INFORMS,
+     "The step after most merges restores the site's earlier weights, which may be harmless."},
+    {"merge_undone", NOTICE_STOPS,
+     "The step after each merge restores the weights from a copy outside `state`."},
+    {"state_not_merged", NOTICE_INFORMS,
+     "A tensor in `state` has the shape of a weight, but is not merged."},
+    {"snapshot_merged", NOTICE_INFORMS,
+     "Viaduct has averaged the sites' own copies of their weights in `state`."},
+    {"state_crosses", NOTICE_INFORMS,
+     "An entry of `state`, such as a moving average, crosses the link uncompressed in each round."},
+    {"overlap_cut_short", NOTICE_INFORMS, "The sites wait for the link in spite of `overlap`."},
+    {"changes_not_sent", NOTICE_INFORMS,
+     "The final weights lack the changes that top-k has not sent."},
+    {},
+};
+
+static const struct notice_kind faults[] = {
+    {"weights_drifted", NOTICE_INFORMS, "The sites' weights have moved apart."},
+    {"rates_differ", NOTICE_STOPS,
+     "The sites' weights have moved apart, and a setting of their optimizers differs by more than "
+     "1 %."},
+    {"site_outvoted|round_dropped", NOTICE_INFORMS,
+     "A site's weights looked damaged, or its round gave NaN."},
+    {"weights_grew", NOTICE_STOPS,
+     "One site's weights have exploded, and all sites have merged them."},
+    {"nan_spread", NOTICE_INFORMS,
+     "One site's NaN has reached all sites through synchronous steps."},
+    {"statistic_not_finite", NOTICE_INFORMS,
+     "A statistic of a norm layer, or a moment of an optimizer, is not finite."},
+    {"rolled_back", NOTICE_INFORMS,
+     "The weights have returned to an earlier step after a loss spike."},
+    {"ends_in_spike", NOTICE_INFORMS,
+     "The loss rose in the last steps, too late for a spike rollback."},
+    {"spikes_unseen", NOTICE_INFORMS,
+     "`train.on_spike` cannot find spikes, because the script reports no loss."},
+    {},
+};
+
+static const struct notice_kind lanes[] = {
+    {"unused_key", NOTICE_INFORMS, "A key of the spec has no effect on this program."},
+    {"gpu_went_bad", NOTICE_INFORMS,
+     "A GPU has failed Viaduct's test of its results during the run."},
+    {},
+};
+
+const struct notice_group notice_groups[] = {
+    {"The start of an unchanged program", starts},
+    {"Stops and restarts of an unchanged program", restarts},
+    {"The folder of an unchanged program", folder},
+    {"Slow links of an unchanged program", slow_links},
+    {"Several modes", all_modes},
+    {"Logs and metrics", logs},
+    {"The state and the ranks of an own loop", state},
+    {"The data of an own loop", data},
+    {"The sites of an own loop", sites},
+    {"An own loop that resumes with changes", changes},
+    {"Local steps of an own loop", local_steps},
+    {"Faults and loss spikes of an own loop", faults},
+    {"Runs with lanes", lanes},
+    {},
 };
 
 enum notice_effect notice_effect_of(const char *kind)
 {
-    const struct stopping_kind *row = stopping_kinds;
-    while (row->name && strcmp(row->name, kind) != 0)
-        row++;
-    return row->effect;
+    for (const struct notice_group *group = notice_groups; group->title; group++)
+        for (const struct notice_kind *row = group->kinds; row->names; row++)
+            if (strcmp(row->names, kind) == 0)
+                return row->effect;
+    return NOTICE_INFORMS;
 }

@@ -1,4 +1,4 @@
-/* Decides for all modes whether a kind of notice is information or stops the run. */
+/* The kinds of notice of all modes: what each means, and whether it stops the run. */
 #ifndef VIADUCT_BASE_NOTICE_KINDS_H
 #define VIADUCT_BASE_NOTICE_KINDS_H
 
@@ -11,15 +11,21 @@ enum notice_effect {
     NOTICE_STOPS_OR_SENDS_ANY_AWAY
 };
 
-struct stopping_kind {
-    const char *name;
+struct notice_kind {
+    const char *names; /* Kinds that only inform may share a row: "a|b". */
     enum notice_effect effect;
+    const char *cause; /* in Markdown */
 };
 
-/* Ends with a row without a name. A kind that is not listed is information. */
-extern const struct stopping_kind stopping_kinds[];
+struct notice_group {
+    const char *title;
+    const struct notice_kind *kinds;
+};
 
-/* The effect of a kind that the spec does not accept. */
+/* This list, and the kinds of each group, end with an empty row. */
+extern const struct notice_group notice_groups[];
+
+/* Returns the effect of a kind that the spec does not accept. An unlisted kind is information. */
 enum notice_effect notice_effect_of(const char *kind);
 
 #endif

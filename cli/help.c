@@ -359,6 +359,10 @@ int verb_help(int argc, char **argv)
         print_man(stdout);
         return 0;
     }
+    if (a.positional_count && strcmp(a.positional[0], "notices") == 0) {
+        help_print_notices(stdout);
+        return 0;
+    }
     if (args_value(&a, "--markdown")) {
         help_print_markdown(stdout);
         return 0;

@@ -21,5 +21,6 @@ void help_print_lines(FILE *out, unsigned column, unsigned indent, const char *t
 /* "viaduct run SPEC [--dir RUN] ...", in lines that fit a terminal. */
 void help_print_synopsis(const struct verb *v, FILE *out);
 void help_print_markdown(FILE *out);
+void help_print_notices(FILE *out);
 
 #endif

@@ -1,8 +1,9 @@
-/* docs/manual/commands.md, from the table of verbs. */
+/* docs/manual/commands.md, from the table of verbs, and notices.md, from that of notices. */
 #include <ctype.h>
 #include <string.h>
 
 #include "base/base.h"
+#include "base/notice_kinds.h"
 #include "cli/help.h"
 
 /* Outside of `code`, these characters would be markup. */
@@ -96,4 +97,43 @@ void help_print_markdown(FILE *out)
     fputs("\n## Exit codes of all commands\n\n| exit code | meaning |\n| --- | --- |\n", out);
     for (const struct help_entry *e = help_exit_codes; e->name; e++)
         print_row(out, e->name, e->text);
+}
+
+static const char notices_introduction[] =
+    "# Notices\n\n<!-- made by `make reference`, from base/notice_kinds.c -->\n\n"
+    "A **notice** reports something that concerns your result, its safety or its speed. Its text "
+    "on the terminal and in `RUN/report.html` has the details and any remedy.\n"
+    "This page lists the notices by their **kind**, which `RUN/report.json` has under `notices`, "
+    "and `RUN/events.jsonl` during the run.\n\n"
+    "## Notices that stop the run\n\n"
+    "The kinds that are marked with **Stop** end a run that would give a wrong result or lose "
+    "work. The run keeps all saves, exports nothing, and exits with code 3.\n"
+    "Slurm, systemd and Kubernetes do not start such a run again. Remove the cause that the "
+    "message names, and [resume](../guide/failures.md).\n"
+    "If you intend what the notice reports, add the line that the message prints to the spec, such "
+    "as `accept: [not_resumed]`, and resume.\n\n"
+    "Two cases do not end the run:\n\n"
+    "- A joined site enters a run that is already training, and differs from the other sites. "
+    "Viaduct sends that site away, and the site can join again.\n"
+    "- A version from [`viaduct apply`](apply.md) gets such a notice before its first step. The "
+    "run returns to the version before.\n";
+
+static void print_notice(FILE *out, const struct notice_kind *row)
+{
+    char name[40];
+    const char *before = "| ";
+    for (const char *rest = row->names; words_next(&rest, name, sizeof name); before = ", ")
+        (void)fprintf(out, "%s`%s`", before, name);
+    (void)fprintf(out, " | %s%s |\n", row->effect == NOTICE_INFORMS ? "" : "**Stop.** ",
+                  row->cause);
+}
+
+void help_print_notices(FILE *out)
+{
+    (void)fputs(notices_introduction, out);
+    for (const struct notice_group *group = notice_groups; group->title; group++) {
+        (void)fprintf(out, "\n## %s\n\n| kind | cause |\n| --- | --- |\n", group->title);
+        for (const struct notice_kind *row = group->kinds; row->names; row++)
+            print_notice(out, row);
+    }
 }

@@ -510,6 +510,7 @@ static const struct verb other_verbs[] = {
      .main = verb_completion},
 
     {"help", "[COMMAND [SUBCOMMAND]]", "lists all commands, or explains one", .takes = TAKES_VERB,
+     .more = "`viaduct help notices` lists the kinds of notice.",
      .options = {{"--man", .help = "prints the man page viaduct(1) instead"},
                  {"--markdown", .help = "prints docs/manual/commands.md instead"}},
      .examples = {"viaduct help ckpt verify", "viaduct help --man | man -l -"}, .main = verb_help},

@@ -11,10 +11,12 @@ static void refuse(struct job *job, const struct tree *item)
 {
     const char *names[KINDS_MAX];
     unsigned count = 0;
-    for (; stopping_kinds[count].name; count++) {
-        CHECK(count < KINDS_MAX);
-        names[count] = stopping_kinds[count].name;
-    }
+    for (const struct notice_group *group = notice_groups; group->title; group++)
+        for (const struct notice_kind *row = group->kinds; row->names; row++)
+            if (row->effect != NOTICE_INFORMS) {
+                CHECK(count < KINDS_MAX);
+                names[count++] = row->names;
+            }
     const char *near = nearest_name(item->text, names, count);
     problem_at(job, item, "accept",
                near ? job_text(job, "did you mean '%s'?", near)

@@ -103,11 +103,12 @@ static void print_stops(FILE *f, const struct job_spec *s)
 {
     const char *before = "";
     fputs(", \"stops\": [", f);
-    for (const struct stopping_kind *kind = stopping_kinds; kind->name; kind++)
-        if (job_notice_effect(s, kind->name) != NOTICE_INFORMS) {
-            print_text(f, before, kind->name);
-            before = ", ";
-        }
+    for (const struct notice_group *group = notice_groups; group->title; group++)
+        for (const struct notice_kind *kind = group->kinds; kind->names; kind++)
+            if (job_notice_effect(s, kind->names) != NOTICE_INFORMS) {
+                print_text(f, before, kind->names);
+                before = ", ";
+            }
     fputc(']', f);
 }
 

@@ -1,7 +1,8 @@
-"""docs/manual/notices.md has a row for each kind of notice in the source, and no other row."""
+"""The table of notices has each kind that the source sends, and its page is current."""
 import ast
 import re
 
+import harness
 import pytest
 
 KIND = r"[a-z][a-z0-9_/-]*"
@@ -88,25 +89,33 @@ def kinds_in_source(root):
 
 
 @pytest.fixture(scope="module")
-def rows(root):
-    page = (root / "docs/manual/notices.md").read_text()
+def page(program):
+    return harness.viaduct("help", "notices").stdout
+
+
+def test_the_page_is_current(root, page):
+    assert page == (root / "docs/manual/notices.md").read_text(), "run `make reference`"
+
+
+@pytest.fixture(scope="module")
+def rows(page):
     return [line.strip("| ").split(" | ") for line in page.splitlines() if line.startswith("| `")]
 
 
 def test_the_index_has_each_notice_of_the_source_once(root, rows):
     listed = [kind for row in rows for kind in re.findall(f"`({KIND})`", row[0])]
     sent = kinds_in_source(root)
-    assert not sorted(sent - set(listed)), "add these to docs/manual/notices.md"
+    assert not sorted(sent - set(listed)), "add these to base/notice_kinds.c"
     assert not sorted(set(listed) - sent), "no source sends these, or not in a form known here"
     assert len(listed) == len(sent)
 
 
-def test_each_row_has_a_cause_and_a_remedy(rows):
-    assert [row for row in rows if len(row) != 3 or not all(x.endswith(".") for x in row[1:])] == []
+def test_each_row_has_a_cause(rows):
+    assert [row for row in rows if len(row) != 2 or not row[1].endswith(".")] == []
 
 
 def test_the_index_marks_the_kinds_that_stop(root, rows):
     table = re.findall(r'\{"(.+)", NOTICE_STOPS', (root / "base/notice_kinds.c").read_text())
     marked = [kind for row in rows if row[1].startswith("**Stop.**")
               for kind in re.findall(f"`({KIND})`", row[0])]
-    assert table and sorted(marked) == sorted(table)
+    assert table and sorted(marked) == sorted(table)    # so no row that stops has several kinds
