@@ -446,11 +446,4 @@ void cli_print_spec_markdown(FILE *out)
         markdown(out, text);
         fputs(" |\n", out);
     }
-    fputs("\n## Refused keys\n\n| key | why |\n| --- | --- |\n", out);
-    for (unsigned i = 0; job_key(i, &k); i++)
-        if (k.refused) {
-            fprintf(out, "| `%s` | ", k.path);
-            markdown(out, k.refused);
-            fputs(" |\n", out);
-        }
 }

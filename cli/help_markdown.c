@@ -26,7 +26,7 @@ static void print_row(FILE *out, const char *code, const char *text)
 static void print_options(FILE *out, const struct verb *v)
 {
     char name[80], text[700];
-    if (v->options[0].name || v->overrides)
+    if (v->options[0].name)
         fputs("\n| option | meaning |\n| --- | --- |\n", out);
     for (const struct option *o = v->options; o < v->options + CLI_OPTIONS_MAX && o->name; o++) {
         if (o->hidden)
@@ -35,8 +35,6 @@ static void print_options(FILE *out, const struct verb *v)
         help_option_text(o, text, sizeof text);
         print_row(out, name, text);
     }
-    if (v->overrides)
-        print_row(out, "key.path=value", HELP_OF_OVERRIDES);
 }
 
 static void print_exits(FILE *out, const char *exits)
@@ -83,7 +81,8 @@ void help_print_markdown(FILE *out)
           "-->\n\n"
           "`viaduct COMMAND --help` prints the same text. Results go to stdout, and everything "
           "else to stderr.\n"
-          "SPEC is a YAML file with [these keys](spec.md), and RUN is a run directory.\n",
+          "SPEC is a YAML file with [these keys](spec.md), and RUN is a run directory.\n"
+          "`key.path=value` " HELP_OF_OVERRIDES ".\n",
           out);
     for (const struct help_entry *group = help_groups; group->name; group++) {
         fprintf(out, "\n## %s\n", group->name);
