@@ -52,7 +52,6 @@ plugins:
 nav:
   - Start:
       - Overview: README.md
-      - When to choose Viaduct: manual/when-to-choose.md
       - Concepts and glossary: concepts.md
   - Guide:
       - guide/install.md
@@ -86,12 +85,10 @@ nav:
       - Commands: manual/commands.md
       - Spec: manual/spec.md
       - Notices: manual/notices.md
-      - Messages and exit codes: manual/messages.md
       - Python API: manual/python-api.md
       - Variables, extras and build options: manual/environment.md
       - Metrics and report fields: manual/metrics.md
       - Files and formats: manual/file-formats.md
-      - File systems: manual/file-systems.md
       - Limits: limits.md
       - Benchmarks: benchmarks.md
       - Compatibility: manual/compatibility.md

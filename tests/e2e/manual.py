@@ -114,14 +114,6 @@ def manual_is_right():
     left_out = [p.name for p in PAGES if f"manual/{p.name}" not in (ROOT / "mkdocs.yml").read_text()]
     test("the navigation has every page", not left_out, left_out)
     test("docs/manual/spec.md is what the table of keys says (viaduct schema --markdown)", viaduct("schema", "--markdown").stdout == (ROOT / "docs/manual/spec.md").read_text())
-    sources = "".join(f.read_text() for f in [*ROOT.glob("*/*.c"), *ROOT.glob("base/*/*.c"), *ROOT.glob("cli/*/*.c"),
-                                              *ROOT.glob("python/viaduct/common/**/*.py"), *ROOT.glob("python/viaduct/world/**/*.py"),
-                                              *ROOT.glob("python/viaduct/loop/**/*.py"), *ROOT.glob("python/viaduct/integrations/**/*.py"),
-                                              *ROOT.glob("python/viaduct/compress/*.py")])
-    sources = re.sub(r'"\s*\n\s*"', "", sources) + os.strerror(28)      # long texts are written in several pieces
-    messages = re.findall(r"^\| (`+ ?)(.+?) ?`+ \|", (ROOT / "docs/manual/messages.md").read_text().split("## By message")[1].split("\n## ")[0], re.M)
-    wrong = [m for _, m in messages if m not in sources]
-    test(f"each of the {len(messages)} messages that messages.md explains is one of the program's", len(messages) > 10 and not wrong, wrong)
 
 
 def pictures_are_text():
