@@ -359,6 +359,10 @@ int verb_help(int argc, char **argv)
         print_man(stdout);
         return 0;
     }
+    if (a.positional_count && strcmp(a.positional[0], "notices") == 0) {
+        help_print_notices(stdout);
+        return 0;
+    }
     if (args_value(&a, "--markdown")) {
         help_print_markdown(stdout);
         return 0;
@@ -442,11 +446,4 @@ void cli_print_spec_markdown(FILE *out)
         markdown(out, text);
         fputs(" |\n", out);
     }
-    fputs("\n## Refused keys\n\n| key | why |\n| --- | --- |\n", out);
-    for (unsigned i = 0; job_key(i, &k); i++)
-        if (k.refused) {
-            fprintf(out, "| `%s` | ", k.path);
-            markdown(out, k.refused);
-            fputs(" |\n", out);
-        }
 }
