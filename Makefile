@@ -64,7 +64,7 @@ endif
 ALL_LDFLAGS := $(CFLAGS_$(MODE)) -Wl,--as-needed -rdynamic $(LDFLAGS)
 LIBS := $(PKG_LIBS) -lpthread -ldl -lm
 # These calls go through base/fresh_calls.c, so that none gets an old answer from the cache of NFS.
-FRESH_CALLS := open fopen access stat lstat __xstat __lxstat opendir scandir glob nftw realpath __realpath_chk readlink \
+FRESH_CALLS := open fopen access stat lstat __xstat __lxstat opendir scandir glob fts_open realpath __realpath_chk readlink \
     chdir mkdir rmdir unlink remove link rename json_load_file
 FRESH := $(FRESH_CALLS:%=-Wl,--wrap=%) -Wl,--undefined=__wrap_open
 # In the program, these go through base/console_calls.c, so that a name cannot forge a line of the output.

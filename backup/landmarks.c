@@ -14,6 +14,7 @@
 
 #include "backup/private.h"
 #include "base/base.h"
+#include "base/trees.h"
 
 #define LOOK_MS 50
 #define STEP_PREFIX "step-"
@@ -58,7 +59,7 @@ static void hold(struct watched *w, uint64_t step)
     char from[PATH_MAX], held[PATH_MAX], to[PATH_MAX + NAME_MAX + 2];
     (void)snprintf(from, sizeof from, "%s/" STEP_PREFIX "%08" PRIu64, w->dir, step);
     (void)snprintf(held, sizeof held, "%s/held", w->links.path);
-    janitor_remove(held);
+    tree_remove(held);
     DIR *d = mkdir(held, 0700) == 0 ? opendir(from) : NULL;
     for (const struct dirent *e; d && (e = readdir(d));) {
         (void)snprintf(to, sizeof to, "%s/%s", held, e->d_name);
@@ -145,7 +146,7 @@ unsigned landmarks_take(struct landmarks *l, char dir[SITES_MAX][PATH_MAX])
         look(w);
         (void)snprintf(held, sizeof held, "%s/held", w->links.path);
         (void)snprintf(dir[i], PATH_MAX, "%s/taken", w->links.path);
-        janitor_remove(dir[i]);
+        tree_remove(dir[i]);
         sites |= (unsigned)(w->held_step && rename(held, dir[i]) == 0) << i;
         w->after_step = w->seen_step;
         w->held_step = 0;

@@ -5,6 +5,7 @@
 
 #include "backup/pool.h"
 #include "base/base.h"
+#include "base/trees.h"
 
 static int check_state(const char *address, const struct backup_copy *copy, struct err *err)
 {
@@ -104,7 +105,7 @@ int backup_fetch(const char *root, const struct backup_copy *copy, const char *d
         if (rc == 0 && complete_download(root, copy, dir, err) < 0)
             rc = err_wrap(err, "%s", address);
         if (rc < 0)
-            janitor_remove(dir);
+            tree_remove(dir);
     }
     return rc;
 }

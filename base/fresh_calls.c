@@ -3,7 +3,7 @@
 #include <dirent.h>
 #include <errno.h>
 #include <fcntl.h>
-#include <ftw.h>
+#include <fts.h>
 #include <glob.h>
 #include <stdarg.h>
 #include <stdio.h>
@@ -29,7 +29,7 @@
 typedef int (*entry_filter)(const struct dirent *);
 typedef int (*entry_order)(const struct dirent **, const struct dirent **);
 typedef int (*glob_failure)(const char *, int);
-typedef int (*tree_visit)(const char *, const struct stat *, int, struct FTW *);
+typedef int (*walk_order)(const FTSENT **, const FTSENT **);
 
 /* clang-format off */
 AFTER(fresh_names(p), int, access, (const char *p, int how), (p, how))
@@ -40,7 +40,7 @@ AFTER(fresh_names(p), char *, realpath, (const char *p, char *out), (p, out))
 AFTER(fresh_names(p), ssize_t, readlink, (const char *p, char *out, size_t n), (p, out, n))
 AFTER(fresh_names(p), int, glob, (const char *p, int how, glob_failure f, glob_t *out),
       (p, how, f, out))
-AFTER(fresh_names(p), int, nftw, (const char *p, tree_visit f, int n, int how), (p, f, n, how))
+AFTER(fresh_names(*p), FTS *, fts_open, (char *const *p, int how, walk_order o), (p, how, o))
 AFTER(fresh_names(p), int, scandir,
       (const char *p, struct dirent ***out, entry_filter f, entry_order o), (p, out, f, o))
 AFTER((fresh_names(p), fresh_names(q)), int, link, (const char *p, const char *q), (p, q))

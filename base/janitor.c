@@ -2,25 +2,13 @@
 
 #include <errno.h>
 #include <fcntl.h>
-#include <ftw.h>
 #include <stdio.h>
 #include <sys/syscall.h>
 #include <unistd.h>
 
 #include "base/base.h"
 #include "base/linux_abi.h"
-
-static int remove_one(const char *path, const struct stat *st, int kind, struct FTW *at)
-{
-    (void)st, (void)kind, (void)at;
-    (void)remove(path);
-    return 0;
-}
-
-void janitor_remove(const char *path)
-{
-    (void)nftw(path, remove_one, 8, FTW_DEPTH | FTW_PHYS);
-}
+#include "base/trees.h"
 
 void janitor_close_inherited(int first_fd)
 {
@@ -37,10 +25,10 @@ static void watch(const char *path, int pipe_fd)
     dup2(pipe_fd, STDIN_FILENO);
     janitor_close_inherited(STDOUT_FILENO);
     bool closed = read(STDIN_FILENO, &byte, 1) == 1;
-    janitor_remove(path);
+    tree_remove(path);
     if (!closed) { /* a child of the owner may have written a moment longer */
         sleep(1);
-        janitor_remove(path);
+        tree_remove(path);
     }
     _exit(0);
 }

@@ -13,7 +13,6 @@ int janitor_start(struct janitor *j, const char *path, struct err *err);
 /* Returns when the folder is gone. */
 void janitor_finish(struct janitor *j);
 
-void janitor_remove(const char *path); /* at once, in this process */
 void janitor_close_inherited(int first_fd);
 
 #endif

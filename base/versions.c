@@ -2,7 +2,6 @@
 
 #include <dirent.h>
 #include <errno.h>
-#include <ftw.h>
 #include <inttypes.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -12,11 +11,12 @@
 
 #include "base/base.h"
 #include "base/rundir.h"
+#include "base/trees.h"
 
 #define PROPOSAL_FILE VERSIONS_DIR "/proposed"
 #define BATCH_FILE VERSIONS_DIR "/batch"
 #define ID_FILE "state/version-id"
-enum { NUMBERS_MAX = 3, NUMBERS_BYTES = 80, FOLDER_DEPTH = 4, CREATE_TRIES = 100 };
+enum { NUMBERS_MAX = 3, NUMBERS_BYTES = 80, CREATE_TRIES = 100 };
 
 static const char *const outcome_words[VERSION_OUTCOMES] = {"open", "refused", "agreed", "failed",
                                                             "trains"};
@@ -151,17 +151,10 @@ int version_create(const char *run_dir, uint32_t *number, struct err *err)
     return err_errno(err, errno, "cannot create %s", path);
 }
 
-static int remove_entry(const char *path, const struct stat *st, int type, struct FTW *place)
-{
-    (void)st, (void)type, (void)place;
-    return remove(path);
-}
-
 void version_remove(const char *run_dir, uint32_t number)
 {
     char path[PATH_MAX];
-    (void)nftw(version_folder(run_dir, number, path), remove_entry, FOLDER_DEPTH,
-               FTW_DEPTH | FTW_PHYS);
+    tree_remove(version_folder(run_dir, number, path));
 }
 
 void versions_prune(const char *run_dir, uint32_t below, uint32_t spared)

@@ -8,6 +8,7 @@
 
 #include "base/security/audit.h"
 #include "base/base.h"
+#include "base/trees.h"
 #include "launch/launch.h"
 
 #define WEIGHT_MAX 1e15
@@ -109,7 +110,7 @@ static int merge(const struct args *a, struct sources *s, struct err *err)
     if (rc == 0 && rename(draft, out) < 0)
         rc = err_errno(err, errno, "cannot create %s", out);
     if (rc < 0) {
-        scratch_remove(draft);
+        tree_remove(draft);
         return rc;
     }
     TRY(fs_fsync_parent(&fs_real, out, err));

@@ -10,9 +10,9 @@
 #include "base/base.h"
 #include "base/security/audit.h"
 #include "base/security/crypt.h"
+#include "base/trees.h"
 #include "ckpt/ckpt.h"
 #include "cli/ckpt_store.h"
-#include "cli/trees.h"
 #include "export/export.h"
 
 #define MODULE "viaduct.world.folder.unpacking"

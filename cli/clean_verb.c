@@ -9,10 +9,10 @@
 #include "base/console.h"
 #include "base/security/access.h"
 #include "base/security/audit.h"
+#include "base/trees.h"
 #include "ckpt/ckpt.h"
 #include "cli/clean.h"
 #include "cli/cli.h"
-#include "cli/trees.h"
 #include "net/msg.h"
 #include "run/run.h"
 
@@ -110,7 +110,7 @@ static int remove_copy(const struct clean_subject *s, const char *copy, struct e
                    (int)(strrchr(copy, '/') - copy), copy, id);
     if (rename(copy, doomed) < 0)
         return errno == ENOENT ? 0 : err_errno(err, errno, "cannot remove %s", copy);
-    return tree_remove(doomed, s->folder, err);
+    return tree_remove_checked(doomed, s->folder, err);
 }
 
 static void remove_empty_folders(const struct clean_subject *s, enum clean_kind kind,
@@ -162,7 +162,7 @@ static int carry_out(const struct clean_subject *s, enum clean_kind kind, struct
     }
     for (unsigned i = 0; i < p->paths.count; i++)
         TRY(kind == CLEAN_COPIES ? remove_copy(s, p->paths.text[i], err)
-                                 : tree_remove(p->paths.text[i], s->folder, err));
+                                 : tree_remove_checked(p->paths.text[i], s->folder, err));
     remove_empty_folders(s, kind, p);
     (args_value(a, "--json") ? print_json : print_plan)(kind, p, bytes, true);
     return 0;

@@ -9,6 +9,7 @@
 #include "base/security/audit.h"
 #include "base/base.h"
 #include "base/security/crypt.h"
+#include "base/trees.h"
 #include "cli/cli.h"
 #include "cli/rekey_copies.h"
 #include "launch/launch.h"
@@ -35,7 +36,7 @@ static int decrypt_folder(const struct crypt_keys *keys, const char *from, const
     if (rc == 0 && rename(draft, to) < 0)
         rc = err_errno(err, errno, "cannot create %s", to);
     if (rc < 0)
-        scratch_remove(draft);
+        tree_remove(draft);
     janitor_finish(&janitor);
     return rc;
 }

@@ -5,9 +5,9 @@
 #include <string.h>
 
 #include "base/base.h"
+#include "base/trees.h"
 #include "cli/clean.h"
 #include "cli/json_fields.h"
-#include "cli/trees.h"
 #include "run/run.h"
 
 enum { DEPTH = 2 }; /* so that a project's folder shows its runs/NAME */

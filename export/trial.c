@@ -10,6 +10,7 @@
 
 #include "base/base.h"
 #include "base/process.h"
+#include "base/trees.h"
 #include "device/device.h"
 #include "export/labels.h"
 #include "export/stage.h"
@@ -220,7 +221,7 @@ static int try_script(struct stage *s, struct err *err)
     if (rc == 0)
         rc = ask_script(s, top, &stops, &signo, err);
     if (*top)
-        scratch_remove(top);
+        tree_remove(top);
     if (*s->scratch.path)
         crypt_scratch_close(&s->scratch);
     sigprocmask(SIG_SETMASK, &before, NULL);

@@ -2,7 +2,6 @@
 
 #include <errno.h>
 #include <fcntl.h>
-#include <ftw.h>
 #include <limits.h>
 #include <poll.h>
 #include <signal.h>
@@ -12,6 +11,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/trees.h"
 
 enum { GIT_MS = 20000, OUTPUT_BYTES = 64 << 20, WORDS_MAX = 20, NOT_STARTED = 127 };
 enum { PROJECTS_MAX = 16 }; /* whose processes stay open */
@@ -149,12 +149,6 @@ int git_tracked(const char *folder, char **names, size_t *size, struct err *err)
     return rc;
 }
 
-static int remove_entry(const char *path, const struct stat *st, int kind, struct FTW *at)
-{
-    (void)st, (void)kind, (void)at;
-    return remove(path);
-}
-
 void git_ignore_close(struct git_ignore *all)
 {
     for (struct git_ignore *next = NULL; all; all = next) {
@@ -162,7 +156,7 @@ void git_ignore_close(struct git_ignore *all)
         if (all->git.pid)
             finish(&all->git, true);
         if (*all->empty)
-            nftw(all->empty, remove_entry, 8, FTW_DEPTH | FTW_PHYS);
+            tree_remove(all->empty);
         free(all);
     }
 }

@@ -2,7 +2,6 @@
 
 #include <dirent.h>
 #include <errno.h>
-#include <ftw.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -10,6 +9,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/trees.h"
 #include "jobs/jobs.h"
 
 bool path_is_within(const char *path, const char *folder)
@@ -225,26 +225,12 @@ int scratch_open_with_saves(struct scratch *s, const struct job *job, const char
     return scratch_copy(s->place, &s->kept, "rehearse in a fresh checkout", err);
 }
 
-static int remove_entry(const char *path, const struct stat *status, int type, struct FTW *where)
-{
-    (void)status;
-    (void)type;
-    (void)where;
-    remove(path);
-    return 0;
-}
-
-void scratch_remove(const char *folder)
-{
-    nftw(folder, remove_entry, 16, FTW_DEPTH | FTW_PHYS);
-}
-
 void scratch_close(struct scratch *s)
 {
     if (s->overlaid)
         scratch_unmount(&s->kept);
     if (*s->place)
-        scratch_remove(s->place);
+        tree_remove(s->place);
     keep_first(&s->kept, 0);
     *s = (struct scratch){0};
 }

@@ -33,8 +33,6 @@ int scratch_open(struct scratch *s, struct job *job, struct err *err);
 int scratch_open_with_saves(struct scratch *s, const struct job *job, const char *saves,
                             struct err *err);
 void scratch_close(struct scratch *s);
-/* Removes a temporary folder with all that is in it. Follows no links. */
-void scratch_remove(const char *folder);
 
 /* Visits each existing path that an argument, a variable or a link in the working folder names. */
 typedef void scratch_visit(const char *real, void *arg);

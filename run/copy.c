@@ -11,7 +11,7 @@
 
 #include "base/base.h"
 #include "base/home.h"
-#include "base/janitor.h"
+#include "base/trees.h"
 #include "run/origin.h"
 #include "run/run.h"
 
@@ -286,7 +286,7 @@ static int give_checkpoint(const char *folder, const char *job, struct err *err)
 static int forget(const char *path, const char *job, struct err *err)
 {
     (void)job;
-    janitor_remove(path);
+    tree_remove(path);
     return access(path, F_OK) < 0 ? 0 : err_set(err, ERR_IO, "cannot remove %s", path);
 }
 

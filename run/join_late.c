@@ -7,6 +7,7 @@
 #include "base/routes.h"
 #include "base/security/token_text.h"
 #include "base/shm.h"
+#include "base/trees.h"
 #include "run/join_leader.h"
 #include "run/joining.h"
 #include "run/successor.h"
@@ -46,7 +47,7 @@ static int load_parts(const char *file, const char *second, struct part part[2],
         rc = store_second(scratch, second, path, err);
     if (rc == 0)
         rc = load_part(path, scratch, &part[1], err);
-    join_remove_stage(scratch);
+    tree_remove(scratch);
     return rc;
 }
 

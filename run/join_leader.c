@@ -5,7 +5,6 @@
 
 #include <errno.h>
 #include <fcntl.h>
-#include <ftw.h>
 #include <glob.h>
 #include <stdlib.h>
 #include <string.h>
@@ -14,6 +13,7 @@
 #include "base/routes.h"
 #include "base/service.h"
 #include "base/shm.h"
+#include "base/trees.h"
 #include "run/joining.h"
 #include "run/locks.h"
 
@@ -22,18 +22,6 @@
 #define FILE_BYTES_MAX ((size_t)1 << 20)
 #define LOCK_MS 30000
 #define BEAT_MS 3000
-
-static int remove_one(const char *path, const struct stat *st, int kind, struct FTW *place)
-{
-    (void)st, (void)kind, (void)place;
-    (void)remove(path);
-    return 0;
-}
-
-void join_remove_stage(const char *stage)
-{
-    (void)nftw(stage, remove_one, 8, FTW_DEPTH | FTW_PHYS);
-}
 
 /* Without `from`, `to` is removed. */
 static int copy_path(const char *from, const char *to, struct err *err)
@@ -143,7 +131,7 @@ static int install(const char *stage, const char *dir, const char *site, struct 
     TRY(take_spec(stage, dir, err));
     TRY(routes_begin(dir, next.address, 0, err));
     TRY(promise_write(dir, &next, err));
-    join_remove_stage(stage);
+    tree_remove(stage);
     return 0;
 }
 
@@ -154,7 +142,7 @@ static int fill_stage(const struct join_request *q, const char *stage, struct er
     CHECK(j != NULL);
     *j = (struct joining){.q = q, .address = q->address, .site = q->site, .keeps_spec = true};
     snprintf(j->dir, sizeof j->dir, "%.*s", (int)sizeof j->dir - 1, stage);
-    join_remove_stage(stage);
+    tree_remove(stage);
     int rc = routes_check(q->address, err);
     if (rc == 0)
         rc = joining_enrol(j, err);

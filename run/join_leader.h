@@ -17,8 +17,6 @@ int join_leader_adapt(struct join_request *q, const char *dir, struct promise *f
                       struct err *err);
 /* Says how to free the seals that this machine has kept, if any. */
 void join_leader_tell_seals(const char *job, const char *site);
-/* Removes a scratch folder with all in it. */
-void join_remove_stage(const char *stage);
 /* Copies the site's certificate under each leader so far, with its key, into the EARLIER_TLS_DIR of
  * `to`. A hub proves with them that a member of the run has made it. */
 int join_leader_keep_identities(const char *dir, const char *site, const char *to, struct err *err);

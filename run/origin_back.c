@@ -3,7 +3,6 @@
  * machines still have of the later steps. */
 #include <dirent.h>
 #include <errno.h>
-#include <ftw.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/stat.h>
@@ -11,6 +10,7 @@
 
 #include "base/base.h"
 #include "base/shell.h"
+#include "base/trees.h"
 #include "coordinator/coordinator.h"
 #include "report/report.h"
 #include "run/origin.h"
@@ -379,17 +379,11 @@ int origin_put_back(const char *run_dir, const char *aside, uint32_t generation,
     return rc;
 }
 
-static int remove_entry(const char *path, const struct stat *st, int type, struct FTW *place)
-{
-    (void)st, (void)type, (void)place;
-    return remove(path);
-}
-
 void origin_drop_aside(const char *run_dir, const char *aside)
 {
     char path[PATH_MAX + 64];
     snprintf(path, sizeof path, "%s/%s", run_dir, aside);
-    (void)nftw(path, remove_entry, EXPORT_DEPTH, FTW_DEPTH | FTW_PHYS);
+    tree_remove(path);
 }
 
 bool origin_outdates_report(const char *run_dir)

@@ -14,6 +14,7 @@
 #include "base/security/audit.h"
 #include "base/security/secrets.h"
 #include "base/shell.h"
+#include "base/trees.h"
 #include "base/versions.h"
 #include "coordinator/coordinator.h"
 #include "report/report.h"
@@ -113,13 +114,7 @@ static bool for_all_files(const struct resume_undo *u, const char *dir, file_act
 static void drop_copies(const char *dir)
 {
     char folder[PATH_MAX];
-    DIR *d = opendir(path_of(folder, dir, KEPT));
-    if (!d)
-        return;
-    for (const struct dirent *e; (e = readdir(d));)
-        (void)unlinkat(dirfd(d), e->d_name, 0);
-    closedir(d);
-    rmdir(folder);
+    tree_remove(path_of(folder, dir, KEPT));
 }
 
 void resume_keep(struct resume_undo *u, const char *dir, const struct ckpt_meta *from)

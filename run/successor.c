@@ -10,6 +10,7 @@
 #include "base/routes.h"
 #include "base/security/token_text.h"
 #include "base/service.h"
+#include "base/trees.h"
 #include "run/join_leader.h"
 #include "run/joining.h"
 
@@ -49,7 +50,7 @@ static int load_identity(struct successor *s, const char *token_file, struct err
     int rc = enrol_read_token(token_file, scratch, &(struct enrol_token){0}, err);
     if (rc == 0)
         rc = use_identity(s, scratch, err);
-    join_remove_stage(scratch);
+    tree_remove(scratch);
     return rc;
 }
 

@@ -6,6 +6,7 @@
 #include "base/base.h"
 #include "base/security/token_text.h"
 #include "base/service.h"
+#include "base/trees.h"
 #include "coordinator/coordinator.h"
 #include "run/join_leader.h"
 #include "run/takeover.h"
@@ -97,9 +98,9 @@ int takeover_keep_tokens(const char *files, const char *run_dir, const char *job
     (void)snprintf(path, sizeof path, "%s/state/job", run_dir);
     if (access(path, F_OK) < 0) { /* a refused command may have named other tokens */
         (void)snprintf(path, sizeof path, KEPT_TOKEN_FILE, run_dir, "");
-        join_remove_stage(path);
+        tree_remove(path);
         (void)snprintf(path, sizeof path, "%s/state/tokens", run_dir);
-        join_remove_stage(path);
+        tree_remove(path);
     }
     while (files && *files) {
         const size_t length = strcspn(files, ",");

@@ -10,6 +10,7 @@
 
 #include "base/base.h"
 #include "base/shell.h"
+#include "base/trees.h"
 #include "ckpt/ckpt.h"
 #include "launch/launch.h"
 #include "run/join_warning.h"
@@ -53,7 +54,7 @@ void uploads_start(struct uploads *u, const char *dir, const struct job_spec *sp
     (void)snprintf(path, sizeof path, "%s/" BACKUP_END_FILE, dir);
     unlink(path);
     (void)snprintf(path, sizeof path, "%s/" BACKUP_REQUESTS_DIR, dir);
-    janitor_remove(path);
+    tree_remove(path);
     if (u->count && spec->own_loop && fs_mkdirs(&fs_real, path, &none) < 0)
         (void)fprintf(stderr, "warning: sites cannot restore from a store: %s\n", none.text);
     for (unsigned i = u->count; i < CHECKPOINT_STORES_MAX; i++)

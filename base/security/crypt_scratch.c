@@ -2,7 +2,6 @@
 #include <dirent.h>
 #include <errno.h>
 #include <fcntl.h>
-#include <ftw.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -13,6 +12,7 @@
 
 #include "base/security/crypt.h"
 #include "base/shm.h"
+#include "base/trees.h"
 
 #define PREFIX "viaduct.plain."
 #define TMPFS 0x01021994U
@@ -48,18 +48,11 @@ static int lock_folder(const char *path)
     return -1;
 }
 
-static int remove_entry(const char *path, const struct stat *st, int kind, struct FTW *where)
-{
-    (void)st, (void)kind, (void)where;
-    remove(path);
-    return 0;
-}
-
 void crypt_scratch_close(struct crypt_scratch *s)
 {
     if (!*s->path)
         return;
-    nftw(s->path, remove_entry, 16, FTW_DEPTH | FTW_PHYS | FTW_MOUNT);
+    tree_remove(s->path);
     janitor_finish(&s->janitor);
     close(s->lock);
     s->path[0] = '\0';

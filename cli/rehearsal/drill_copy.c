@@ -9,6 +9,7 @@
 #include "backup/backup.h"
 #include "base/base.h"
 #include "base/shell.h"
+#include "base/trees.h"
 #include "cli/rehearsal/drill.h"
 #include "launch/launch.h"
 
@@ -189,7 +190,7 @@ static int restore_if_same_state(struct trial *other, const struct ckpt_meta *of
     if (rc == 0)
         return 0;
     snprintf(restored, sizeof restored, "%s/restored", other->folder);
-    scratch_remove(restored);
+    tree_remove(restored);
     return err_wrap(err, "%s cannot be restored", other->source);
 }
 

@@ -4,6 +4,7 @@
 #include <string.h>
 
 #include "base/base.h"
+#include "base/trees.h"
 #include "cli/rehearsal/drill.h"
 #include "launch/launch.h"
 
@@ -77,9 +78,9 @@ static int try_all(struct drill *d, struct err *err)
         snprintf(t->folder, sizeof t->folder, "%s/%u", top, d->done);
         rc = try_one(d, t, err);
         enough = *d->run ? trial_is_compared(t) : t->last_step > t->step;
-        scratch_remove(t->folder);
+        tree_remove(t->folder);
     }
-    scratch_remove(top);
+    tree_remove(top);
     return rc;
 }
 

@@ -11,6 +11,7 @@
 
 #include "base/base.h"
 #include "base/console.h"
+#include "base/trees.h"
 #include "cli/cli.h"
 #include "cli/rehearsal/rehearse.h"
 #include "launch/launch.h"
@@ -80,7 +81,7 @@ static int start(const struct rehearsal *r, const struct leg *leg, pid_t *pid, s
     char output[PATH_BYTES];
     snprintf(output, sizeof output, "%s/output", r->folder);
     if (leg->life == LIFE_FIRST)
-        scratch_remove(output);
+        tree_remove(output);
     char updates[PATH_BYTES];
     snprintf(updates, sizeof updates, "%s/%s", r->folder, leg->compared ? leg->compared : "");
     if (leg->compared && mkdir(updates, 0700) < 0)
@@ -217,7 +218,7 @@ static int run_strict_or_lenient(struct rehearsal *r, const struct leg *leg, str
         return rc;
     fprintf(stderr, "that failed; now also with operations that have no deterministic kernel\n");
     path_of(r, leg, "", path);
-    scratch_remove(path);
+    tree_remove(path);
     r->lenient = true;
     return run_leg(r, leg, err);
 }
@@ -276,7 +277,7 @@ static int run_again(struct rehearsal *r, json_t **difference, struct err *err)
     fprintf(stderr, "some values differ; training undisturbed once more\n");
     bool moved = rename(output, aside) == 0; /* the resume may need these files */
     TRY(run_leg(r, &leg, err));
-    scratch_remove(output);
+    tree_remove(output);
     if (moved && rename(aside, output) < 0)
         return err_errno(err, errno, "cannot move %s", aside);
     json_t *again = read_leg(r, &leg);
@@ -459,7 +460,7 @@ static int conclude(struct rehearsal *r, int rc, bool json, struct err *err)
 {
     bool keeps = rc == 0 ? !verdict_passes(r->result) : rc != ERR_USAGE && !interrupted;
     if (!keeps && *r->folder)
-        scratch_remove(r->folder);
+        tree_remove(r->folder);
     if (rc < 0) {
         int code = err_print("rehearse", err);
         if (keeps && *r->folder)

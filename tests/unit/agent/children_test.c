@@ -14,7 +14,7 @@
 #include "agent/children.h"
 #include "agent/door.h"
 #include "agent/segments.h"
-#include "base/janitor.h"
+#include "base/trees.h"
 #include "launch/launch.h"
 #include "tests/unit/unit.h"
 
@@ -395,7 +395,7 @@ static void a_joined_site_keeps_a_lost_code_unless_it_trains_again(void **state)
     setenv("VIADUCT_VISITING", "1", 1);
     const bool after_resume = notes_lost_code(r, 1, true), at_end = notes_lost_code(r, 3, false);
     unsetenv("VIADUCT_VISITING");
-    janitor_remove(folder);
+    tree_remove(folder);
     assert_true(at_end && !after_resume);
 }
 

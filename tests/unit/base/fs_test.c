@@ -1,7 +1,10 @@
-/* Reading a whole file whose size or identity changes meanwhile. */
+/* Reading a whole file whose size or identity changes meanwhile, and removing a tree. */
+#include "base/trees.h"
 #include "tests/unit/unit.h"
 
 #include <errno.h>
+#include <sys/stat.h>
+#include <unistd.h>
 
 #include "base/fresh.h"
 
@@ -90,10 +93,40 @@ static void test_a_stale_file_is_read_again(void **state)
     assert_true(read_whole((struct file){.size = 9, .stale_reads = FRESH_ATTEMPTS}) < 0);
 }
 
+static void test_a_removal_follows_no_link(void **state)
+{
+    char top[] = "/tmp/viaduct-trees-XXXXXX";
+    (void)state;
+    assert_non_null(mkdtemp(top));
+    assert_int_equal(chdir(top), 0);
+    static const char *const folders[] = {"kept", "kept/a", "tree", "tree/a", "tree/a/spared"};
+    for (unsigned i = 0; i < ARRAY_LEN(folders); i++)
+        assert_int_equal(mkdir(folders[i], S_IRWXU), 0);
+    assert_int_equal(mkdir("tree/closed", 0), 0); /* as an overlay leaves one */
+    assert_int_equal(symlink("../kept", "tree/link"), 0);
+    assert_int_equal(symlink("kept", "link"), 0);
+
+    assert_int_equal(tree_remove_checked("tree", "tree/a/spared", NULL), 0);
+    assert_true(access("tree/a/spared", F_OK) == 0 && access("tree/link", F_OK) < 0);
+    assert_int_equal(mkdir("tree/closed", 0), 0);
+    assert_int_equal(symlink("../kept", "tree/link"), 0);
+    tree_remove("tree");
+    tree_remove("link/");
+    tree_remove("");
+    assert_true(access("tree", F_OK) < 0 && access("link", F_OK) < 0);
+    assert_int_equal(access("kept/a", F_OK), 0);
+    assert_int_equal(tree_remove_checked("tree", NULL, NULL), 0);
+
+    assert_int_equal(chdir("/"), 0);
+    tree_remove(top);
+    assert_true(access(top, F_OK) < 0);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {cmocka_unit_test(test_an_old_size_cuts_nothing_off),
                                        cmocka_unit_test(test_the_limit_holds_whatever_size_is_told),
-                                       cmocka_unit_test(test_a_stale_file_is_read_again)};
+                                       cmocka_unit_test(test_a_stale_file_is_read_again),
+                                       cmocka_unit_test(test_a_removal_follows_no_link)};
     return cmocka_run_group_tests_name("whole files", tests, NULL, NULL);
 }

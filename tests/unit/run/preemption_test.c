@@ -1,6 +1,7 @@
 /* When the Slurm job of a joined site gives up, because its program gets no further. */
 #include <time.h>
 
+#include "base/trees.h"
 #include "run/join_leader.h"
 #include "run/preemption.h"
 #include "tests/unit/unit.h"
@@ -43,6 +44,6 @@ int main(void)
     if (!mkdtemp(dir))
         return 1;
     const int failed = cmocka_run_group_tests_name("preemption", tests, NULL, NULL);
-    join_remove_stage(dir);
+    tree_remove(dir);
     return failed;
 }

@@ -1,11 +1,11 @@
-#include "cli/trees.h"
+#include "base/trees.h"
 
 #include <errno.h>
 #include <fts.h>
-#include <limits.h>
 #include <search.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 #include <sys/stat.h>
 #include <unistd.h>
 
@@ -17,15 +17,14 @@ struct walk {
     FTS *fts;
     bool spares, has_spared;
     struct stat spared;
-    char path[PATH_MAX];
 };
 
-static bool walk_open(struct walk *w, const char *path, const char *spared)
+static bool walk_open(struct walk *w, const char *path, const char *spared, int options)
 {
     *w = (struct walk){0};
     w->spares = spared && stat(spared, &w->spared) == 0;
-    (void)snprintf(w->path, sizeof w->path, "%s", path);
-    w->fts = fts_open((char *[]){w->path, NULL}, FTS_PHYSICAL | FTS_NOCHDIR, NULL);
+    /* fts_open only reads the path. */
+    w->fts = fts_open((char *[]){(char *)path, NULL}, FTS_PHYSICAL | FTS_NOCHDIR | options, NULL);
     return w->fts != NULL;
 }
 
@@ -76,7 +75,7 @@ static nlink_t meet(struct tree_count *c, const struct stat *st)
 void tree_count_add(struct tree_count *c, const char *path, const char *spared)
 {
     struct walk w;
-    if (!walk_open(&w, path, spared))
+    if (!walk_open(&w, path, spared, 0))
         return;
     for (const FTSENT *e; (e = walk_next(&w));) {
         if (e->fts_info == FTS_NS || e->fts_info == FTS_ERR) /* a live run has removed it */
@@ -97,11 +96,26 @@ void tree_count_free(struct tree_count *c)
     c->linked = NULL;
 }
 
-int tree_remove(const char *path, const char *spared, struct err *err)
+void tree_remove(const char *path)
+{
+    struct walk w;
+    char *root = strdup(path);
+    /* With a slash at its end, the name of a link would mean the link's target. */
+    for (size_t length = strlen(path); root && length > 1 && root[length - 1] == '/'; length--)
+        root[length - 1] = '\0';
+    if (root && walk_open(&w, root, NULL, FTS_XDEV)) {
+        for (const FTSENT *e; (e = walk_next(&w));)
+            (void)remove(e->fts_path);
+        fts_close(w.fts);
+    }
+    free(root);
+}
+
+int tree_remove_checked(const char *path, const char *spared, struct err *err)
 {
     struct walk w;
     int rc = 0;
-    if (!walk_open(&w, path, spared))
+    if (!walk_open(&w, path, spared, 0))
         return err_errno(err, errno, "cannot read %s", path);
     for (const FTSENT *e; rc == 0 && (e = walk_next(&w));)
         if (remove(e->fts_path) < 0 && errno != ENOENT && !(errno == ENOTEMPTY && w.has_spared))
