@@ -8,13 +8,10 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/process_status.h"
 #include "launch/launch.h"
 
-enum {
-    TREE_MAX = 1024,
-    FIRST_TIME_FIELD = 14, /* of /proc/PID/stat: utime, stime, cutime, cstime */
-    LAST_TIME_FIELD = 17,
-};
+enum { TREE_MAX = 1024 };
 
 /* ---- who belongs to a launch ---- */
 static const char *value_of(const char *entry, const char *name)
@@ -81,19 +78,6 @@ static bool read_line(const char *path, char *out, int size)
     return read;
 }
 
-static uint64_t cpu_ticks(pid_t pid)
-{
-    char path[64], line[1024];
-    uint64_t ticks = 0;
-    snprintf(path, sizeof path, "/proc/%d/stat", (int)pid);
-    char *rest = read_line(path, line, sizeof line) ? strrchr(line, ')') : NULL;
-    for (unsigned field = 2; rest && field <= LAST_TIME_FIELD; field++) {
-        const char *word = strsep(&rest, " ");
-        ticks += field >= FIRST_TIME_FIELD ? strtoull(word, NULL, 10) : 0;
-    }
-    return ticks;
-}
-
 /* Each thread has its own list. Returns the new count. */
 static unsigned add_children(pid_t pid, pid_t tree[TREE_MAX], unsigned count)
 {
@@ -133,7 +117,7 @@ uint64_t offspring_cpu_ms(pid_t pid)
     pid_t tree[TREE_MAX] = {pid};
     uint64_t ticks = 0;
     for (unsigned i = 0, count = 1; i < count; i++) {
-        ticks += cpu_ticks(tree[i]);
+        ticks += process_status_of(tree[i]).cpu_ticks;
         count = add_children(tree[i], tree, count);
     }
     return ticks * 1000 / (uint64_t)MAX(sysconf(_SC_CLK_TCK), 1L);

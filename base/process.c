@@ -15,6 +15,7 @@
 
 #include "base/err.h"
 #include "base/linux_abi.h"
+#include "base/process_status.h"
 
 #define FILES_WANTED 65536 /* open at once, where the hard limit allows it */
 #define STACK_BYTES ((size_t)8 << 20)
@@ -285,67 +286,31 @@ void process_reap_adopted(bool (*is_own)(void *arg, pid_t child), void *arg)
     }
 }
 
-/* /proc/PID/stat from the state on; NULL: there is no such process. */
-static const char *read_stat(pid_t pid, char *text, size_t size)
-{
-    char path[64];
-    snprintf(path, sizeof path, "/proc/%d/stat", (int)pid);
-    int fd = open(path, O_RDONLY | O_CLOEXEC);
-    if (fd < 0)
-        return NULL;
-    ssize_t n = read(fd, text, size - 1);
-    close(fd);
-    if (n <= 0)
-        return NULL;
-    text[n] = '\0';
-    /* the name may hold anything, also parentheses */
-    const char *after_name = strrchr(text, ')');
-    return after_name && after_name[1] ? after_name + 2 : NULL;
-}
-
-enum { STAT_STATE = 3, STAT_START = 22, STAT_EXIT = 52 }; /* as proc(5) counts them */
-
-static uint64_t stat_number(const char *field, int number)
-{
-    for (int i = STAT_STATE; i < number && field; i++) {
-        field = strchr(field, ' ');
-        field = field ? field + 1 : NULL;
-    }
-    return field ? strtoull(field, NULL, 10) : 0;
-}
-
 uint64_t process_start_ticks(pid_t pid)
 {
-    char text[1024];
-    const char *field = read_stat(pid, text, sizeof text);
-    if (!field || *field == 'Z')
-        return 0; /* a zombie runs no more */
-    return stat_number(field, STAT_START);
+    const struct process_status status = process_status_of(pid);
+    return status.state == 'Z' ? 0 : status.start_ticks; /* a zombie runs no more */
 }
 
 struct process_end process_zombie_end(pid_t pid, uint64_t start_ticks)
 {
-    char text[1024];
-    const char *state = read_stat(pid, text, sizeof text);
-    if (!state || *state != 'Z' || stat_number(state, STAT_START) != start_ticks)
+    const struct process_status found = process_status_of(pid);
+    if (found.state != 'Z' || found.start_ticks != start_ticks)
         return (struct process_end){-1, -1};
-    int status = (int)stat_number(state, STAT_EXIT);
+    int status = found.wait_status;
     return WIFEXITED(status) ? (struct process_end){WEXITSTATUS(status), 0}
                              : (struct process_end){-1, WTERMSIG(status)};
 }
 
 bool process_is_busy(pid_t pid)
 {
-    char text[1024];
-    const char *state = read_stat(pid, text, sizeof text);
-    return state && (*state == 'R' || *state == 'D');
+    const char state = process_status_of(pid).state;
+    return state == 'R' || state == 'D';
 }
 
 bool process_is_suspended(pid_t pid)
 {
-    char text[1024];
-    const char *state = read_stat(pid, text, sizeof text);
-    return state && *state == 'T';
+    return process_status_of(pid).state == 'T';
 }
 
 /* ---- signals as wishes ---- */

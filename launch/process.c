@@ -11,6 +11,7 @@
 
 #include "base/log.h"
 #include "base/process.h"
+#include "base/process_status.h"
 #include "launch/launch.h"
 
 /* argv[0] and what->argv; malloc. */
@@ -148,14 +149,10 @@ int launch_local(const struct launch *what, pid_t *pid, struct err *err)
 
 pid_t process_parent(pid_t pid, char name[32])
 {
-    char path[64];
-    int parent = 0;
-    snprintf(path, sizeof path, "/proc/%d/stat", (int)pid);
-    FILE *f = fopen(path, "re");
-    bool known = f && fscanf(f, "%*d (%31[^)]) %*c %d", name, &parent) == 2;
-    if (f)
-        fclose(f);
-    return known ? parent : 0;
+    const struct process_status status = process_status_of(pid);
+    if (status.state)
+        memcpy(name, status.name, sizeof status.name);
+    return status.parent;
 }
 
 void last_line_of(const char *path, char *out, size_t size)

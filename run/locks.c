@@ -14,6 +14,7 @@
 
 #include "base/base.h"
 #include "base/fsprobe.h"
+#include "base/process_status.h"
 
 #define SCANS_MAX 5 /* a process may fork while it is looked for */
 
@@ -92,23 +93,10 @@ pid_t lock_find_holder(const char *path)
     return (pid_t)pid;
 }
 
-static pid_t parent_of(long pid)
-{
-    char path[64], text[600];
-    int parent = 0;
-    snprintf(path, sizeof path, "/proc/%ld/stat", pid);
-    FILE *f = fopen(path, "re");
-    size_t n = f ? fread(text, 1, sizeof text - 1, f) : 0;
-    if (f)
-        fclose(f);
-    text[n] = '\0';
-    const char *after = strrchr(text, ')');
-    return after && sscanf(after, ") %*c %d", &parent) == 1 ? parent : 0;
-}
-
 static bool descends_from_us(long pid)
 {
-    for (unsigned depth = 0; pid > 1 && depth < 64; depth++, pid = parent_of(pid))
+    for (unsigned depth = 0; pid > 1 && depth < 64;
+         depth++, pid = process_status_of((pid_t)pid).parent)
         if (pid == getpid())
             return true;
     return false;

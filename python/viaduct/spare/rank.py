@@ -14,13 +14,12 @@ import types
 from importlib.machinery import SourceFileLoader
 from typing import NamedTuple, NoReturn
 
+from ..common.process_status import own_status
 from ..errors import EXIT_AGAIN
 from . import guard, own_code
 from .orders import ROOM
 from .preload import UNSEEDED, Preloaded, check_rank
 from .script import COMPILER, Unfit, imports_of
-
-ARGUMENTS_FIELD, ENVIRONMENT_FIELD = 48, 50  # of /proc/PID/stat: where each begins, then ends
 
 
 class Order(NamedTuple):
@@ -40,13 +39,6 @@ def parse_order(data: bytes) -> Order | None:
     return Order(fields[0], set(map(int, fields[1].split())), {n: v for n, _, v in pairs})
 
 
-def _area(field: int) -> tuple[int, int]:
-    """Address and size of what the kernel shows as the command line or the environment."""
-    with open("/proc/self/stat", "rb") as file:
-        begin, end = map(int, file.read().rpartition(b")")[2].split()[field - 3:field - 1])
-    return begin, end - begin
-
-
 def _overwrite(address: int, size: int, texts: list[str]) -> None:
     if size > 0:  # some sandboxes do not tell the addresses
         data = b"\0".join(map(os.fsencode, texts))[:size - 1]
@@ -55,14 +47,16 @@ def _overwrite(address: int, size: int, texts: list[str]) -> None:
 
 def show_command(words: list[str]) -> None:
     """For ps and pkill."""
-    _overwrite(*_area(ARGUMENTS_FIELD), words)
+    area = own_status().arguments
+    _overwrite(area.start, len(area), words)
 
 
 def set_variables(variables: dict[str, str]) -> None:
     """Also in /proc/PID/environ, where people look for the rank of a process."""
     os.environ.pop(ROOM, None)
     os.environ.update(variables)
-    address, size = _area(ENVIRONMENT_FIELD)
+    area = own_status().environment
+    address, size = area.start, len(area)
     # The other entries stay in place, because libraries may hold pointers to them.
     for entry in ctypes.string_at(address, size).split(b"\0") if size > 0 else ():
         name = os.fsdecode(entry.partition(b"=")[0])

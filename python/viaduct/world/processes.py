@@ -10,26 +10,10 @@ import contextlib
 import os
 from collections.abc import Iterator
 from pathlib import Path
-from typing import NamedTuple
+
+from ..common.process_status import status_of
 
 _PID_BITS = 22      # PID_MAX_LIMIT of Linux
-
-
-class Status(NamedTuple):
-    """What /proc/PID/stat says."""
-
-    has_ended: bool
-    parent: int
-    group: int
-    began_ticks: int
-
-
-def status_of(pid: int) -> Status | None:
-    try:
-        fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
-        return Status(fields[0] in b"ZX", int(fields[1]), int(fields[2]), int(fields[19]))
-    except (OSError, IndexError):
-        return None
 
 
 def name_of(pid: int) -> int:

@@ -1,9 +1,11 @@
 /* What a process takes from its parent and gives to its children; how children ended; signals as
  * wishes. Each case is a child of its own. */
+#include "base/process_status.h"
 #include "tests/unit/unit.h"
 
 #include <fcntl.h>
 #include <signal.h>
+#include <sys/prctl.h>
 #include <sys/resource.h>
 #include <sys/stat.h>
 #include <sys/wait.h>
@@ -197,6 +199,18 @@ static void test_reaps_only_what_it_did_not_start(void **state)
     assert_int_equal(process_look(adopted, &end), PROCESS_LOST);
 }
 
+static void test_a_name_does_not_shift_the_status(void **state)
+{
+    (void)state;
+    const uint64_t start_ticks = process_start_ticks(getpid());
+    assert_int_equal(prctl(PR_SET_NAME, "a) Z 1 (b)"), 0);
+    const struct process_status own = process_status_of(getpid());
+    assert_string_equal(own.name, "a) Z 1 (b)");
+    assert_int_equal(own.parent, getppid());
+    assert_true(start_ticks > 0 && own.start_ticks == start_ticks);
+    assert_int_equal(process_status_of(-1).state, 0);
+}
+
 static void test_signals_within_a_second_are_one_wish(void **state)
 {
     (void)state;
@@ -217,6 +231,7 @@ int main(void)
         cmocka_unit_test(test_outlives_signals),
         cmocka_unit_test(test_says_how_a_child_ended),
         cmocka_unit_test(test_reaps_only_what_it_did_not_start),
+        cmocka_unit_test(test_a_name_does_not_shift_the_status),
         cmocka_unit_test(test_signals_within_a_second_are_one_wish),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);

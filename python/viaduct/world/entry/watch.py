@@ -13,6 +13,7 @@ from itertools import filterfalse
 from pathlib import Path
 from typing import Any, Callable
 
+from ...common.process_status import status_of
 from .. import channel, processes
 from . import container, lending, needs
 from .command import HOOK
@@ -73,7 +74,7 @@ def _unhooked(pids: Iterable[int], mark: str) -> Iterator[tuple[int, str]]:
 
 def _is_forked(pid: int) -> bool:
     """Returns whether that is the fork of a spare process, which has PyTorch before its hook."""
-    status = processes.status_of(pid)
+    status = status_of(pid)
     return status is not None and status.parent in processes.KEEPERS
 
 

@@ -6,6 +6,7 @@ import os
 import stat
 from collections.abc import Collection, Sequence
 
+from ...common.process_status import status_of
 from .. import processes
 
 
@@ -20,7 +21,7 @@ def members(groups: Collection[int], keeper: int) -> list[int]:
     found = []
     for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
         with contextlib.suppress(OSError):
-            if pid != keeper and os.getpgid(pid) in groups and (status := processes.status_of(pid)):
+            if pid != keeper and os.getpgid(pid) in groups and (status := status_of(pid)):
                 found.append((status.began_ticks, pid))
     return [pid for _, pid in sorted(found)]
 

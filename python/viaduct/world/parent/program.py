@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Callable
 
+from ...common.process_status import status_of
 from .. import processes
 from . import filters
 from .spare import RESET_SIGNALS, Spare
@@ -80,7 +81,7 @@ class Program:
 
     def _groups(self) -> set[int]:
         """Adds the group of a rank that has left the program's, as some containers make it do."""
-        rank = processes.status_of(pid := self._rank_pid())
+        rank = status_of(pid := self._rank_pid())
         is_own = rank and rank.group in (pid, *processes.starters_of(pid))
         return {self._group, rank.group} if rank and is_own else {self._group}
 

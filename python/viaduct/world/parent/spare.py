@@ -16,6 +16,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from ...common import room
+from ...common.process_status import status_of
 from ...spare.orders import ENTRY, ROOM, Line, Order, inheritable, surroundings, to_stdin
 from .. import processes
 
@@ -35,7 +36,7 @@ def _owner() -> int:
     agent = os.getppid()
     with contextlib.suppress(OSError):
         if os.path.basename(os.readlink(f"/proc/{agent}/exe")).startswith("viaduct") and (
-                not processes.is_contained(agent)) and (status := processes.status_of(agent)):
+                not processes.is_contained(agent)) and (status := status_of(agent)):
             with contextlib.suppress(OSError):
                 if os.path.samefile(f"/proc/{agent}/exe", f"/proc/{status.parent}/exe"):
                     return status.parent

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from ...common.messages.mail import WorldLost
+from ...common.process_status import status_of
 from .. import channel, processes
 from . import words
 
@@ -40,7 +41,7 @@ def end_s(pid: int) -> int | None:
     for above in processes.starters_of(pid):
         with contextlib.suppress(OSError):
             argv = Path(f"/proc/{above}/cmdline").read_text(errors="replace").split("\0")
-            if status := processes.status_of(above):
+            if status := status_of(above):
                 began_s = status.began_ticks / os.sysconf("SC_CLK_TCK")
                 first_s = min(first_s, began_s + limit_s(argv))
     return int(first_s) if 0 <= first_s < 2**63 else None

@@ -17,6 +17,7 @@ from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from ....common.process_status import own_status
 from ..files import names
 from .strays import OPTIMIZER, WEIGHTS, Saved
 
@@ -65,7 +66,7 @@ class Start(NamedTuple):
 
 
 def own_start(working: str) -> Start:
-    ticks = int(Path("/proc/self/stat").read_text().rpartition(")")[2].split()[19])
+    ticks = own_status().began_ticks
     age_s = time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK")
     return Start(Path(os.path.realpath(working)), time.time_ns() - int(age_s * 1e9), sys.argv[1:])
 

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from typing import Any, Callable
 
 from ....common import locks
+from ....common.process_status import status_of
 from ... import processes
 from ..exchange.journal import Journal
 from ..files import names
@@ -53,7 +54,7 @@ def _lineage(pid: int) -> Iterator[int]:
     """Yields a process and its ancestors. The first one may have ended."""
     while pid > 1 and pid != os.getpid():
         yield pid
-        pid = status.parent if (status := processes.status_of(pid)) else 0
+        pid = status.parent if (status := status_of(pid)) else 0
 
 
 class Background:
