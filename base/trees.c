@@ -123,14 +123,3 @@ int tree_remove_checked(const char *path, const char *spared, struct err *err)
     fts_close(w.fts);
     return rc;
 }
-
-const char *tree_size_text(uint64_t bytes, char out[32])
-{
-    static const char *const units[] = {"kB", "MB", "GB", "TB"};
-    double size = (double)bytes / 1e3;
-    unsigned unit = 0;
-    for (; size >= 999.5 && unit + 1 < ARRAY_LEN(units); unit++)
-        size /= 1e3;
-    (void)snprintf(out, 32, "%.*f %s", unit && size < 99.95, size, units[unit]);
-    return out;
-}

@@ -22,6 +22,4 @@ void tree_remove(const char *path);
  * It covers what tree_count_add counts, so other file systems too. A missing tree is no error. */
 int tree_remove_checked(const char *path, const char *spared, struct err *err);
 
-const char *tree_size_text(uint64_t bytes, char out[32]); /* "1.2 GB" */
-
 #endif

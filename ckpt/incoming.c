@@ -10,6 +10,7 @@
 #include <unistd.h>
 
 #include "base/base.h"
+#include "base/size_text.h"
 #include "ckpt/files.h"
 
 #define HIDDEN ".incoming-"
@@ -137,8 +138,8 @@ static int check_room(const struct ckpt_incoming *in, uint64_t spare_bytes, stru
     uint64_t free_bytes = (uint64_t)disk.f_bavail * disk.f_frsize;
     if (need_bytes <= free_bytes)
         return 0;
-    return err_set(err, ERR_IO, "%.300s needs %.0f MB of its disk, and %.0f MB are free", in->final,
-                   (double)need_bytes / 1e6, (double)free_bytes / 1e6);
+    return err_set(err, ERR_IO, "%.300s needs %s of its disk, and %s are free", in->final,
+                   SIZE_TEXT(need_bytes), SIZE_TEXT(free_bytes));
 }
 
 /* rest: what follows the manifest. A sender chooses only hex digits of a name. */

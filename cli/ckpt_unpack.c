@@ -10,7 +10,7 @@
 #include "base/base.h"
 #include "base/security/audit.h"
 #include "base/security/crypt.h"
-#include "base/trees.h"
+#include "base/size_text.h"
 #include "ckpt/ckpt.h"
 #include "cli/ckpt_store.h"
 #include "export/export.h"
@@ -97,8 +97,7 @@ static void tell(const struct args *a, const char *line)
                bytes, quoted[0], quoted[1], files, step);
     else
         printf("%s: %llu file%s up to step %llu, %s, from %s\n", target, files,
-               files == 1 ? "" : "s", step, tree_size_text(bytes, (char[32]){0}),
-               cli_store_origin(copy));
+               files == 1 ? "" : "s", step, SIZE_TEXT(bytes), cli_store_origin(copy));
 }
 
 int cli_ckpt_unpack(const struct args *a, struct err *err)

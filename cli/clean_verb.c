@@ -9,6 +9,7 @@
 #include "base/console.h"
 #include "base/security/access.h"
 #include "base/security/audit.h"
+#include "base/size_text.h"
 #include "base/trees.h"
 #include "ckpt/ckpt.h"
 #include "cli/clean.h"
@@ -61,7 +62,7 @@ static void print_plan(enum clean_kind kind, const struct clean_plan *p, uint64_
 {
     if (p->paths.count)
         printf("%s: %s %s\n", kind_words[kind], is_removed ? "freed" : "would free",
-               tree_size_text(bytes, (char[32]){0}));
+               SIZE_TEXT(bytes));
     else
         printf("%s: nothing to remove\n", kind_words[kind]);
     print_lines(stdout, "  ", &p->paths);

@@ -5,6 +5,7 @@
 #include <string.h>
 
 #include "base/base.h"
+#include "base/size_text.h"
 #include "base/trees.h"
 #include "cli/clean.h"
 #include "cli/json_fields.h"
@@ -75,13 +76,13 @@ static json_t *describe(const char *dir)
 
 static void print_row(const json_t *row, int width)
 {
-    char step[32] = "-", run[32], folder[32] = "-";
+    char step[32] = "-", folder[SIZE_TEXT_BYTES] = "-";
     if (json_is_integer(json_object_get(row, "step")))
         (void)snprintf(step, sizeof step, "%lld", (long long)number_at(row, "step"));
     if (json_is_integer(json_object_get(row, "folder_bytes")))
-        tree_size_text((uint64_t)number_at(row, "folder_bytes"), folder);
+        size_text((double)number_at(row, "folder_bytes"), folder);
     printf("%-*s  %-11s %9s %9s %9s%s%s\n", width, text_at(row, "dir"), text_at(row, "status"),
-           step, tree_size_text((uint64_t)number_at(row, "bytes"), run), folder,
+           step, SIZE_TEXT(number_at(row, "bytes")), folder,
            *text_at(row, "site") ? "  joined as site " : "", text_at(row, "site"));
 }
 

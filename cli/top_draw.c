@@ -1,5 +1,6 @@
 /* How `viaduct top` looks: a state in, lines out; pure. Widths count characters of one column; text
  * of a run has been made plain before. */
+#include "base/size_text.h"
 #include "cli/top.h"
 
 #include <math.h>
@@ -107,18 +108,6 @@ static void span_text(double t, char *out, size_t size)
         snprintf(out, size, "%d h %02d min", (int)t / 3600, (int)t / 60 % 60);
 }
 
-static void bytes_text(double v, char *out, size_t size)
-{
-    static const char *const units[] = {"B", "kB", "MB", "GB", "TB", "PB"};
-    unsigned k = 0;
-    for (; v >= 999.5 && k + 1 < ARRAY_LEN(units); k++)
-        v /= 1000;
-    if (isfinite(v))
-        snprintf(out, size, k == 0 || v >= 99.95 ? "%.0f %s" : "%.1f %s", v, units[k]);
-    else
-        snprintf(out, size, "-");
-}
-
 static int ascending(const void *a, const void *b)
 {
     double x = *(const double *)a, y = *(const double *)b;
@@ -184,13 +173,12 @@ static void draw_head(struct canvas *c, const struct top_state *s)
 
 static void draw_progress(struct canvas *c, const struct top_state *s)
 {
-    char eta[40], wan[40], age[40];
+    char eta[40], age[40];
     bool known = s->steps > 0 && s->step >= 0;
     double part = known ? fmin(s->step / s->steps, 1) : 0;
     unsigned room = c->look->width > 70 ? 40 : c->look->width / 3,
              full = (unsigned)(part * room + 0.5);
     span_text(s->eta, eta, sizeof eta);
-    bytes_text(s->wan_rate, wan, sizeof wan);
     if (known) {
         print(c, "step %.0f of %.0f  ", s->step, s->steps);
         if (s->rounds > 0)
@@ -222,7 +210,7 @@ static void draw_progress(struct canvas *c, const struct top_state *s)
     if (s->has_copy_age)
         print(c, "newest copy %s old   ", age);
     if (isfinite(s->wan_rate) && s->site_count > 1)
-        print(c, "between sites %s/s", wan);
+        print(c, "between sites %s/s", SIZE_TEXT(s->wan_rate));
     end_line(c);
 }
 
@@ -381,7 +369,6 @@ static void draw_sites(struct canvas *c, const struct top_state *s)
 {
     unsigned name = 8;
     bool answers = s->phase[0], local = answers && s->local_steps > 0;
-    char sent[40];
     for (unsigned i = 0; i < s->site_count; i++)
         name = MAX(name, MIN((unsigned)strlen(s->site[i].name), 24u));
     heading(c, "site");
@@ -408,9 +395,8 @@ static void draw_sites(struct canvas *c, const struct top_state *s)
         if (answers && s->site[i].shards)
             print(c, "%u/%u", s->site[i].shards_up, s->site[i].shards);
         pad_to(c, name + 38);
-        bytes_text(s->site[i].sent, sent, sizeof sent);
         if (s->site_count > 1)
-            put(c, sent);
+            put(c, SIZE_TEXT(s->site[i].sent));
         if (local) {
             pad_to(c, name + 54);
             print(c, "%u/%.0f %s", s->site[i].local_step, s->local_steps, s->site[i].activity);

@@ -4,6 +4,7 @@
  * folder and keep - 1 older saves. The next save is in the pool before the oldest copy goes, and
  * may lie in the folder beside the one that it replaces. */
 #include "base/base.h"
+#include "base/size_text.h"
 #include "plan/plan_private.h"
 
 enum { SAVE_BYTES_PER_PARAMETER = 12, MOMENTUM_BYTES_PER_PARAMETER = 4, FOLDER_TIMES = 2 };
@@ -43,12 +44,12 @@ void plan_disk_print(const struct run_plan *p, FILE *out)
                   times, (unsigned)FOLDER_TIMES);
     if (save_bytes(p))
         (void)fprintf(out, "  that is %s, if a save has %s of fp32 weights and Adam's state\n",
-                      BYTES_TEXT(times * save_bytes(p)), BYTES_TEXT(save_bytes(p)));
+                      SIZE_TEXT(times * save_bytes(p)), SIZE_TEXT(save_bytes(p)));
     if (return_bytes(p))
         (void)fprintf(out,
                       "return: a site with an empty disk pauses all sites for %.0f s more than a "
                       "restart\n  it fetches %s first, and older saves during the training\n",
-                      return_seconds(p), BYTES_TEXT(return_bytes(p)));
+                      return_seconds(p), SIZE_TEXT(return_bytes(p)));
 }
 
 void plan_disk_json(const struct run_plan *p, FILE *out)

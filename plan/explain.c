@@ -5,6 +5,7 @@
 #include <string.h>
 
 #include "base/base.h"
+#include "base/size_text.h"
 #include "plan/plan_private.h"
 
 #define MB(n) ((double)(n) / 1e6)
@@ -74,9 +75,9 @@ static void explain_bytes(struct run_plan *p)
         reason(p,
                "%s per %s between sites: %s sums to primaries, %s copies "
                "to replicas, %s weights from other sites; %s",
-               BYTES_TEXT(plan_wan_bytes(p)), pace_is_local(p->pace) ? "round" : "step",
-               BYTES_TEXT(p->wan.contributed), BYTES_TEXT(p->wan.replicated),
-               BYTES_TEXT(p->wan.pulled),
+               SIZE_TEXT(plan_wan_bytes(p)), pace_is_local(p->pace) ? "round" : "step",
+               SIZE_TEXT(p->wan.contributed), SIZE_TEXT(p->wan.replicated),
+               SIZE_TEXT(p->wan.pulled),
                p->encoding || p->own.top_k
                    ? "gradients are compressed (sync.between.codec)"
                    : "`sync: {between: {codec: int8}}` compresses the sums 4 times");
@@ -240,7 +241,7 @@ static void explain_rank_memory(struct run_plan *p)
     reason(p,
            "memory per rank: activations of one lane per thread, the data set (%s), and "
            "its share of the site's gradients and weights in shared memory",
-           BYTES_TEXT(p->data_bytes));
+           SIZE_TEXT(p->data_bytes));
 }
 
 static void explain_own_sites(struct run_plan *p, const struct job_spec *spec)
@@ -255,8 +256,8 @@ static void explain_own_sites(struct run_plan *p, const struct job_spec *spec)
                "memory of a rank of %s: %.0f MB for the script in plain PyTorch (measured), %s "
                "for two seals of its state, %s for sums that it sends and receives, and "
                "at times %s for sums that it keeps for a restart",
-               s->name, MB(m->plain_bytes), BYTES_TEXT(m->seal_bytes), BYTES_TEXT(m->box_bytes),
-               BYTES_TEXT(m->journal_bytes));
+               s->name, MB(m->plain_bytes), SIZE_TEXT(m->seal_bytes), SIZE_TEXT(m->box_bytes),
+               SIZE_TEXT(m->journal_bytes));
         if (s->measured_ranks != s->ranks)
             reason(p,
                    "limit: %s has %u ranks, but one was measured alone, with the whole state. "
@@ -308,7 +309,7 @@ static void explain_shapes_site(struct run_plan *p, const struct job_site *from,
         reason(p,
                "local steps also take %s per rank of %s beside its weights, so on its GPU if "
                "it has one",
-               BYTES_TEXT(s->beside_weights_bytes), s->name);
+               SIZE_TEXT(s->beside_weights_bytes), s->name);
 }
 
 static void explain_shapes(struct run_plan *p, const struct job_spec *spec)
@@ -335,7 +336,7 @@ static void explain_shapes(struct run_plan *p, const struct job_spec *spec)
         reason(p,
                "the export starts the script as one process with the whole model, at least %s "
                "in fp32; `export: {to: [safetensors], script: skip}` avoids that",
-               BYTES_TEXT(p->parameters * sizeof(float)));
+               SIZE_TEXT(p->parameters * sizeof(float)));
     for (uint32_t i = 0; i < p->site_count; i++)
         explain_shapes_site(p, &spec->sites[i], &p->site[i]);
 }
@@ -385,7 +386,7 @@ void plan_explain(struct run_plan *p, const struct job_spec *spec, const char *w
         reason(p,
                "memory of checkpoints: %s more while a checkpoint is written, for copies of "
                "weights and optimizer state",
-               BYTES_TEXT(p->checkpoint_memory_bytes));
+               SIZE_TEXT(p->checkpoint_memory_bytes));
     } else if (why)
         reason(p, "limit: could not measure %s: %s", p->script, why);
     else if (spec->recovery.teacher)

@@ -214,10 +214,6 @@ double plan_top_k_share(double density);
 
 void plan_own_settings(struct run_plan *p, const struct job_spec *spec); /* copies them */
 
-/* print.c: with a unit that suits the number. BYTES_TEXT lasts until the end of its block. */
-const char *plan_bytes_text(uint64_t n, char out[32]);
-#define BYTES_TEXT(n) plan_bytes_text(n, (char[32]){0})
-
 /* plan.c */
 uint64_t plan_wan_bytes(const struct run_plan *p); /* a round */
 /* steps that a round has on average */

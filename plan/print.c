@@ -3,21 +3,9 @@
 #include <string.h>
 
 #include "base/base.h"
+#include "base/size_text.h"
 #include "engine/engine.h"
 #include "plan/plan_private.h"
-
-const char *plan_bytes_text(uint64_t n, char out[32])
-{
-    if (n < 1000)
-        snprintf(out, 32, "%" PRIu64 " B", n);
-    else if (n < 1000000)
-        snprintf(out, 32, "%.1f kB", (double)n / 1e3);
-    else if (n < 1000000000)
-        snprintf(out, 32, "%.1f MB", (double)n / 1e6);
-    else
-        snprintf(out, 32, "%.2f GB", (double)n / 1e9);
-    return out;
-}
 
 static const char *duration_text(double seconds, char out[32])
 {
@@ -62,7 +50,7 @@ static const char *duties_of(const struct plan_site *s, unsigned node)
 
 static void print_nodes(const struct run_plan *p, const struct plan_site *s, FILE *out)
 {
-    char memory[32], lanes[40];
+    char lanes[40];
     for (uint32_t n = 0; n < s->nodes && s->nodes > 1; n++) {
         if (n == NODES_SHOWN) {
             fprintf(out, "    ... and %u more\n", s->nodes - n);
@@ -76,43 +64,41 @@ static void print_nodes(const struct run_plan *p, const struct plan_site *s, FIL
                            : "no lanes, ",
                  lo, hi - 1);
         fprintf(out, "    node %-4u ranks %u-%u, %s%s%s\n", n, from, end - 1, lanes,
-                p->measured ? plan_bytes_text(s->node_memory_bytes[n], memory) : "memory unknown",
+                p->measured ? SIZE_TEXT(s->node_memory_bytes[n]) : "memory unknown",
                 duties_of(s, n));
     }
 }
 
 static void print_gpus(const struct plan_gpus *g, FILE *out)
 {
-    char bytes[32];
     if (!g->count)
         return;
     fprintf(out, "    GPUs: %u per node", g->count);
     if (*g->smallest.name)
         fprintf(out, ", %s", g->smallest.name);
     if (g->needed_bytes)
-        fprintf(out, "; memory per GPU: about %s", plan_bytes_text(g->needed_bytes, bytes));
+        fprintf(out, "; memory per GPU: about %s", SIZE_TEXT(g->needed_bytes));
     if (g->needed_bytes && g->smallest.memory_bytes)
-        fprintf(out, " of %s", plan_bytes_text(g->smallest.memory_bytes, bytes));
+        fprintf(out, " of %s", SIZE_TEXT(g->smallest.memory_bytes));
     if (g->sums_bytes)
         fprintf(out, "\n    sums on the GPUs take up to %s more per GPU, with NCCL's own buffers",
-                plan_bytes_text(g->sums_bytes, bytes));
+                SIZE_TEXT(g->sums_bytes));
     if (g->optimizer_bytes)
         fprintf(
             out,
             "\n    the optimizer takes %s more per GPU if twice that is free; else it runs on CPUs",
-            plan_bytes_text(g->optimizer_bytes, bytes));
+            SIZE_TEXT(g->optimizer_bytes));
     fprintf(out, "\n");
 }
 
 static void print_shards(const struct run_plan *p, FILE *out)
 {
-    char bytes[32], memory[32];
     fprintf(out, "  %-10s %6s %9s %9s  %s\n", "shard", "blocks", "bytes", "memory",
             p->embedded ? "stored at" : "primary, replicas");
     for (uint32_t s = 0; s < p->shard_count && s < 8; s++) {
         const struct plan_shard *shard = &p->shard[s];
-        fprintf(out, "  %-10u %6u %9s %9s  ", s, shard->blocks,
-                plan_bytes_text(shard->bytes, bytes), plan_bytes_text(shard->memory_bytes, memory));
+        fprintf(out, "  %-10u %6u %9s %9s  ", s, shard->blocks, SIZE_TEXT(shard->bytes),
+                SIZE_TEXT(shard->memory_bytes));
         for (unsigned k = 0; k < shard->copy_count; k++)
             fprintf(out, p->embedded ? "%srank %s/%u" : "%s%s/%u", k ? ", " : "",
                     p->site[p->slot_site[shard->slot[k]]].name, shard->slot[k]);
@@ -187,7 +173,7 @@ static void print_setting(const struct run_plan *p, FILE *out)
 
 static void print_following(const struct run_plan *p, FILE *out)
 {
-    char time[32], bytes[32];
+    char time[32];
     if (p->steps && p->link.follow_ms > p->link.run_ms)
         fprintf(out, "    a site that returns never catches up: it needs %s, more than the run\n",
                 duration_text(p->link.follow_ms / 1e3, time));
@@ -195,8 +181,7 @@ static void print_following(const struct run_plan *p, FILE *out)
         fprintf(out,
                 "    a site that returns trains again after about %s; until then it uses %s of "
                 "memory or disk for the rounds that it misses\n",
-                duration_text(p->link.follow_ms / 1e3, time),
-                plan_bytes_text((uint64_t)p->link.kept_bytes, bytes));
+                duration_text(p->link.follow_ms / 1e3, time), SIZE_TEXT(p->link.kept_bytes));
 }
 
 static void print_link(const struct run_plan *p, FILE *out)
@@ -233,7 +218,7 @@ static void print_link(const struct run_plan *p, FILE *out)
 
 static void print_costs(const struct run_plan *p, FILE *out)
 {
-    char a[32], b[32];
+    char a[32];
     fprintf(out, "  step: %.2f ms predicted", p->step_ms);
     if (p->batch)
         fprintf(out, ", %.0f samples/s", ledger_step_max(p->ledger) / p->step_ms * 1e3);
@@ -242,9 +227,8 @@ static void print_costs(const struct run_plan *p, FILE *out)
     fprintf(out, "\n");
     if (pace_is_local(p->pace) && p->steps)
         fprintf(out, "  rounds: %" PRIu64 ", of %u steps at most\n", p->rounds, p->pace.every);
-    fprintf(out, "  between sites: %s per %s; total memory: %s\n",
-            plan_bytes_text(plan_wan_bytes(p), a), pace_is_local(p->pace) ? "round" : "step",
-            plan_bytes_text(p->memory_bytes, b));
+    fprintf(out, "  between sites: %s per %s; total memory: %s\n", SIZE_TEXT(plan_wan_bytes(p)),
+            pace_is_local(p->pace) ? "round" : "step", SIZE_TEXT(p->memory_bytes));
 }
 
 static void print_own_sizes(const struct run_plan *p, FILE *out)
@@ -264,7 +248,6 @@ static void print_own_sizes(const struct run_plan *p, FILE *out)
 
 static void print_sites(const struct run_plan *p, FILE *out)
 {
-    char a[32];
     if (p->own.on)
         print_own_sizes(p, out);
     else if (p->measured)
@@ -288,12 +271,12 @@ static void print_sites(const struct run_plan *p, FILE *out)
         const struct plan_site *s = &p->site[i];
         fprintf(out, "  %-10s %-*s %5u %7u", s->name, via_width, s->via, s->ranks, s->threads);
         if (p->measured)
-            fprintf(out, " %9s", plan_bytes_text(s->memory_per_rank_bytes, a));
+            fprintf(out, " %9s", SIZE_TEXT(s->memory_per_rank_bytes));
         if (!p->own.on) {
             fputs("  ", out);
             print_lanes(s, out);
         } else if (p->measured) {
-            fprintf(out, "  %s", plan_bytes_text(s->shared_memory_bytes, a));
+            fprintf(out, "  %s", SIZE_TEXT(s->shared_memory_bytes));
         }
         fprintf(out, "\n");
         print_gpus(&s->gpus, out);

@@ -3,6 +3,7 @@
 #include <string.h>
 
 #include "base/base.h"
+#include "base/size_text.h"
 #include "plan/plan_private.h"
 
 #define GB(bytes) ((double)(bytes) / 1e9)
@@ -46,7 +47,7 @@ void plan_shapes_print(const struct run_plan *p, FILE *out)
             "exchange");
     for (uint32_t i = 0; i < p->site_count; i++)
         print_site(&p->site[i], out);
-    fprintf(out, "  between sites: %s per %s\n", BYTES_TEXT(plan_wan_bytes(p)),
+    fprintf(out, "  between sites: %s per %s\n", SIZE_TEXT(plan_wan_bytes(p)),
             pace_is_local(p->pace) ? "round" : "step");
     if (p->own.paced && p->own.seal_every > 1 && !(p->shapes.step_ms > 0)) {
         fprintf(out, "  seals: as often as 1 %% of the time allows; see --step-time\n");

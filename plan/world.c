@@ -5,6 +5,7 @@
 #include <math.h>
 
 #include "base/base.h"
+#include "base/size_text.h"
 #include "plan/plan_private.h"
 
 #define LINK_RATIO 1.1    /* an exchange's time over what the link needs for its bytes */
@@ -112,7 +113,7 @@ void plan_world_print(const struct run_plan *p, FILE *out)
     fprintf(out, "  step: an estimated %.3f s with %s, against %g s alone\n", w.step_ms / 1e3,
             p->world.shard > 1 ? "FSDP2 inside each site" : "DDP", p->probe.lane_ms / 1e3);
     fprintf(out, "  exchange: %s each way in %.2f s; its slowest stage is %s\n",
-            BYTES_TEXT((uint64_t)link_bytes(p, w.encoding)), w.exchange_ms / 1e3, w.slowest);
+            SIZE_TEXT(link_bytes(p, w.encoding)), w.exchange_ms / 1e3, w.slowest);
 }
 
 void plan_world_json(const struct run_plan *p, FILE *out)

@@ -7,6 +7,7 @@
 #include <sys/statvfs.h>
 #include <unistd.h>
 
+#include "base/size_text.h"
 #include "launch/launch.h"
 #include "run/joining.h"
 
@@ -137,9 +138,9 @@ static void list_disk(const struct joining *j, const struct job_spec *spec, uint
             needed_bytes -= held_bytes(p[i].path, copy_bytes);
         if (needed_bytes > p->free_bytes)
             (void)fprintf(out,
-                          "  disk      the run's saves need at least %.1f MB more, and the disk "
-                          "of %s has %.1f MB free%c",
-                          (double)needed_bytes / 1e6, p->path, (double)p->free_bytes / 1e6, '\0');
+                          "  disk      the run's saves need at least %s more, and the disk "
+                          "of %s has %s free%c",
+                          SIZE_TEXT(needed_bytes), p->path, SIZE_TEXT(p->free_bytes), '\0');
     }
 }
 

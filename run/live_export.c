@@ -3,6 +3,8 @@
 #include <math.h>
 #include <string.h>
 
+#include "base/size_text.h"
+
 void live_print_saved(FILE *out, const json_t *export)
 {
     const json_t *saved = json_object_get(export, "saved");
@@ -45,11 +47,9 @@ struct row {
 
 static void print_row(FILE *out, const char *label, const struct row *r)
 {
-    char size[32] = "", quality[64] = "not scored";
-    const bool is_large = r->bytes >= 1e6;
+    char size[SIZE_TEXT_BYTES] = "", quality[64] = "not scored";
     if (r->bytes > 0)
-        (void)snprintf(size, sizeof size, "%.1f %s", r->bytes / (is_large ? 1e6 : 1e3),
-                       is_large ? "MB" : "kB");
+        size_text(r->bytes, size);
     if (*r->metric && isfinite(r->score))
         (void)snprintf(quality, sizeof quality, "%.12s %.4f%s",
                        strcmp(r->metric, "custom") == 0 ? "score" : r->metric, r->score,

@@ -49,7 +49,7 @@ def test_the_notice_about_shards_waits_for_no_step(workspace):
     (notice,) = world.wait_for(world.notices)
     (workspace / "told").touch()
     world.ends(run)
-    assert "416 bytes have crossed the link before the second step has ended" in notice
+    assert "416 B have crossed the link before the second step has ended" in notice
 
 
 @pytest.mark.parametrize("way", ["ddp", "tensor wide"])

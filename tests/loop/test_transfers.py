@@ -100,4 +100,4 @@ def test_a_transfer_waits_for_a_merge_and_tells_its_time_once(
     sites.link_is_free.set()
     assert fetch.result(PATIENCE_S)
     ((kind, step, text), _), = sites.link.notice.call_args_list
-    assert (kind, step) == ("state_on_its_way", 1) and "MB from site a at" in text
+    assert (kind, step) == ("state_on_its_way", 1) and "kB from site a at" in text

@@ -116,7 +116,7 @@ def test_a_program_that_shards_across_sites_is_told(workspace):
     world.completed()
     (notice,) = world.notices()
     # 104 elements in a padded shard, gathered once and scattered once
-    assert "FSDP shards across sites: 832 bytes cross the link in each step" in notice
+    assert "FSDP shards across sites: 832 B cross the link in each step" in notice
     assert "2 replicas by 1 shards" in notice
 
 

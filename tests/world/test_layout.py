@@ -11,6 +11,7 @@ import torch
 from world.runs import World
 
 from viaduct.common.messages.place import Place, Site
+from viaduct.common.size_text import size_text
 from viaduct.world.layout import dimensions, native_calls
 from viaduct.world.layout.dimensions import Use
 
@@ -31,10 +32,10 @@ def told(workspace, *names, **options):
 def test_the_advice_foretells_the_bytes_of_the_other_layout(workspace, forked):
     line, (notice,) = told(workspace / "dear", "copies", "parts")
     assert line == ["4.0 MB for 'copies' (groups like ranks 0, 2)",
-                    "4 bytes for the group of all ranks"]
+                    "4 B for the group of all ranks"]
     assert "120.0 kB if 'parts' (the group of ranks 0, 1) crossed it instead of 'copies'" in notice
     assert told(workspace / "cheap", "parts", "copies") == (
-        ["120.0 kB for 'parts' (groups like ranks 0, 2)", "4 bytes for the group of all ranks"], [])
+        ["120.0 kB for 'parts' (groups like ranks 0, 2)", "4 B for the group of all ranks"], [])
 
 
 @pytest.mark.parametrize(("between", "size"), [
@@ -103,3 +104,9 @@ def test_damaged_counts_raise_nothing():
         assert dimensions.description(found, PLACE) or not dimensions.advice(found, PLACE)
         refused += not found
     assert 0 < refused < 2000
+
+
+def test_sizes_have_the_text_that_c_gives(root):
+    lines = (root / "tests/fixtures/sizes.txt").read_text().splitlines()
+    sizes, texts = zip(*(line.split(" ", 1) for line in lines))
+    assert tuple(size_text(float(size)) for size in sizes) == texts

@@ -54,7 +54,7 @@ def test_the_proposal_is_a_valid_setting_of_this_mode(plan, link, every):
     assert "keep sync.between" in plan("1B", link, f"sync={setting}")
 
 
-@pytest.mark.parametrize(("codec", "size"), [("none", "6.59 GB"), ("bf16", "4.94 GB")])
+@pytest.mark.parametrize(("codec", "size"), [("none", "6.6 GB"), ("bf16", "4.9 GB")])
 def test_three_sites_divide_only_a_plain_sum(plan, codec, size):
     assert f"{size} each way" in plan("1B", "1Gbit/s", f"sync.between.codec={codec}", sites=3)
 

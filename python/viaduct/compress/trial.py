@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from ..common.size_text import size_text
 from . import blind_metric, evaluation, llama_cpp, pretrained
 from .batches import Batch, FirstBatches, to_cpu
 from .needs import ExportError, check_packages
@@ -78,8 +79,8 @@ class Trial(Pipeline):
         need_bytes, free_bytes = _need_bytes(work.model), self.request["free_bytes"]
         if need_bytes <= free_bytes:
             return {}
-        return {"untried": f"the export needs at least {need_bytes / 1e9:.1f} GB of memory, and "
-                           f"this machine has {free_bytes / 1e9:.1f} GB free"}
+        return {"untried": f"the export needs at least {size_text(need_bytes)} of memory, and "
+                           f"this machine has {size_text(free_bytes)} free"}
 
     def _returns_nan(self) -> bool:
         return hasattr(self, "example") and not all(

@@ -106,10 +106,3 @@ class Cargo:
         if self.environment:
             found[self.environment] = sum(each.size_bytes for each in self.packages.values())
         return found
-
-
-def size_text(size_bytes: float) -> str:
-    for unit, factor in ("TB", 1e12), ("GB", 1e9), ("MB", 1e6):
-        if size_bytes >= factor:
-            return f"{size_bytes / factor:.1f} {unit}"
-    return f"{size_bytes / 1e3:.0f} kB"

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from .cargo import size_text
+from ..common.size_text import size_text
 
 
 @dataclass(frozen=True)

@@ -17,9 +17,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from ..common.size_text import size_text
 from . import fitness
 from .binaries import Kit
-from .cargo import Cargo, File, size_text
+from .cargo import Cargo, File
 from .children import Tick
 from .errors import Failed
 from .records import Given, Start

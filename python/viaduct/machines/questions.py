@@ -6,7 +6,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from .cargo import Cargo, size_text
+from ..common.size_text import size_text
+from .cargo import Cargo
 from .errors import Failed, Unreachable
 from .preparation import Preparation
 from .records import Given, Start

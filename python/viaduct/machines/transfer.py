@@ -8,7 +8,8 @@ import time
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
-from .cargo import File, size_text
+from ..common.size_text import size_text
+from .cargo import File
 from .children import LOOK_S, Child, Tick
 from .records import sync
 from .ssh import Host, Say

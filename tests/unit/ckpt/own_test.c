@@ -130,7 +130,7 @@ static struct ckpt_incoming *fetch(const char *site, unsigned pieces)
     assert_int_equal(ckpt_incoming_open(hub, &last, data, size / 2, &in, &e), ERR_CORRUPT);
     if (ckpt_incoming_open(hub, &too_large, data, size, &in, &e) == ERR_CORRUPT)
         return NULL;
-    assert_non_null(strstr(e.text, "MB are free"));
+    assert_non_null(strstr(e.text, "B are free"));
     assert_ok(ckpt_incoming_open(hub, &last, data, size, &in, &e));
     for (uint32_t i = 0; ckpt_incoming_file(in, i, &file, &at); i++)
         for (; at < file.size_bytes && pieces > 0; at += size, pieces--) {

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING
 from ...common.checkpoint.labels import Key, Label
 from ...common.native.link import Link
 from ...common.settings import Settings
+from ...common.size_text import size_text
 from ...errors import ViaductError
 from ..sync.notes import Note
 from . import transfer
@@ -153,7 +154,7 @@ class Fetch:
             if not has_told and (passed_s := time.monotonic() - began_s) > ESTIMATE_S:
                 has_told, rate = True, (index + 1) * PIECE_BYTES / passed_s
                 self._link.notice("state_on_its_way", label["step"], (
-                    f"site {self._settings.site} fetches {total / 1e6:.0f} MB from site "
+                    f"site {self._settings.site} fetches {size_text(total)} from site "
                     f"{self.ask['donor']} at {rate * 8e-6:.0f} Mbit/s. That takes about "
                     f"{max((total - first) / rate / 60, 1):.0f} min"))
 

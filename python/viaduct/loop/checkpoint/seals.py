@@ -29,6 +29,7 @@ import torch
 
 from ...common import room
 from ...common.native.link import copy_uncached
+from ...common.size_text import size_text
 from ...common.tensors import devices
 from ...errors import ViaductError
 from ...safetensors_header import MAX_HEADER_BYTES
@@ -160,7 +161,7 @@ class Slot:
             self.memory = mmap.mmap(fd, size_bytes,
                                     mmap.MAP_SHARED | getattr(mmap, "MAP_POPULATE", 0))
         except OSError as why:
-            raise ViaductError(f"cannot keep {size_bytes / 1e6:.0f} MB of state in {self.path}: "
+            raise ViaductError(f"cannot keep {size_text(size_bytes)} of state in {self.path}: "
                                f"{why.strerror}. Each rank needs two such files. Enlarge the "
                                "folder (docker: --shm-size), or set VIADUCT_SHM_DIR to one with "
                                "more room.") from None

@@ -9,6 +9,7 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
+from ...common.size_text import size_text
 from ...compress.needs import ExportError
 from .choice import ADAPTER, Saved
 from .saves import tensors
@@ -27,8 +28,8 @@ def _write(saved: Saved, found: Mapping[str, Tensor], path: Path) -> None:
     size_bytes = sum(each.size_bytes for each in found.values())
     free_bytes = shutil.disk_usage(path.parent).free
     if size_bytes > FREE_SHARE * free_bytes:
-        raise ExportError(f"the weights of {saved.path} have {size_bytes / 1e9:.1f} GB, and "
-                          f"{path.parent} has only {free_bytes / 1e9:.1f} GB free. Make room for "
+        raise ExportError(f"the weights of {saved.path} have {size_text(size_bytes)}, and "
+                          f"{path.parent} has only {size_text(free_bytes)} free. Make room for "
                           "twice the weights, and run `viaduct export RUN`")
     with naming(saved.path), path.open("wb") as out:
         out.writelines(tensors.encoded(found))

@@ -14,10 +14,11 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from ...common.messages.mail import WorldLost
 from ...common.messages.place import Place
+from ...common.size_text import size_text
 from ...common.tensors.local_shards import local
 from .. import channel
 from ..group.observers import Observer, Treatment
-from ..layout.dimensions import is_much_less, size_text
+from ..layout.dimensions import is_much_less
 from . import callers
 from .mesh import advice
 

@@ -6,10 +6,10 @@ from collections.abc import Sequence
 
 import torch
 
+from ...common.size_text import size_text
 from ...common.tensors import codecs
 from .. import channel
 from ..group.observers import Observer, Treatment
-from ..layout.dimensions import size_text
 from . import callers
 from .meter import IN_A_ROW, WATCHED_CALLS
 

@@ -13,6 +13,7 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from ...common.messages.place import Place
+from ...common.size_text import size_text
 
 USES_MAX, NAME_CHARS_MAX, AMOUNT_MAX = 32, 64, 1e18
 SHOWN_MAX = 4
@@ -97,13 +98,6 @@ def add_up(uses: Iterable[Use], place: Place) -> list[Dimension]:
         found.append(Dimension(name, groups, crosses, size_bytes, max(use.calls for use in seen),
                                max(use.time_share for use in seen)))
     return sorted(found, key=lambda each: -each.size_bytes)
-
-
-def size_text(size_bytes: float) -> str:
-    for unit, factor in (("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
-        if size_bytes >= factor:
-            return f"{size_bytes / factor:.1f} {unit}"
-    return f"{size_bytes:.0f} bytes"
 
 
 def _title(dimension: Dimension, place: Place) -> str:

@@ -7,6 +7,7 @@ import time
 from collections.abc import Iterator
 
 from ....common.native.link import Link
+from ....common.size_text import size_text
 from ..files.entries import Entry
 from . import board
 from .nodes import Nodes
@@ -15,10 +16,6 @@ from .parts import Parts
 KEY = b"folder-waits"
 TICK_S, SHOW_S = 0.1, 1.0
 ANSWER_S = 10.0     # the other sites have said by then whether they expect a file of this one
-
-
-def size_text(size_bytes: int) -> str:
-    return f"{size_bytes / 1e9:.1f} GB" if size_bytes >= 1e9 else f"{size_bytes / 1e6:.1f} MB"
 
 
 def describe(path: str, arrived_bytes: int, size_bytes: int) -> str:

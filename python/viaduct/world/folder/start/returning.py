@@ -5,6 +5,7 @@ import time
 from collections.abc import Collection
 
 from ....common.native.link import Link
+from ....common.size_text import size_text
 from ..copying import later
 from ..copying.owed import Owed
 from ..copying.shelf import Shelf
@@ -61,7 +62,7 @@ class Pause:
             self._link.notice(NOTICE, shelf.step, (
                 f"site {shelf.site} lacks the copy of step {shelf.step}. All sites wait about "
                 f"{_duration(seconds)} while it fetches "
-                f"{waits.size_text(shelf.progress(self._digests)[1])}{self._rest}"))
+                f"{size_text(shelf.progress(self._digests)[1])}{self._rest}"))
 
 
 def _best(copy: Owed, lacking: Collection[str]) -> str:
@@ -88,7 +89,7 @@ def fetch(shelf: Shelf, link: Link, logs: Collection[str], obstacle: str) -> Non
     old = lacking.intersection(later.contents(copy.entries, copy.extras, logs) if copy else ())
     rest = "" if not old else (
         f". That includes the older saves, because {obstacle}" if obstacle else
-        f". Another {waits.size_text(shelf.progress(old)[1])} of older files arrive during the "
+        f". Another {size_text(shelf.progress(old)[1])} of older files arrive during the "
         "training, and the site holds no copy until then")
     supply.catalog.defer(() if obstacle else old)
     first = lacking if obstacle else lacking - old
