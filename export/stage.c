@@ -344,7 +344,7 @@ static bool has_quantize(const struct stage *s)
 }
 static bool has_nan(const struct stage *s)
 {
-    return has_files(s) && s->script.last.doubtful_count > 0;
+    return has_files(s) && s->script.last.doubt[0];
 }
 
 static bool has_script(const struct stage *s)

@@ -5,6 +5,7 @@
 #include <limits.h>
 #include <sys/types.h>
 
+#include "base/finite.h"
 #include "export/page.h"
 #include "export/parts.h"
 #include "export/verdict.h"
@@ -22,10 +23,9 @@ struct published {
 struct script_tensors {
     bool there;
     char weights_sha256[SHA256_HEX], state_sha256[SHA256_HEX];
-    double sparsity;    /* share of the prunable weights that are zero */
-    char spoiled[256];  /* a norm layer's running statistic that is not finite; "": none */
-    char doubtful[160]; /* the first other tensor with NaN */
-    unsigned doubtful_count;
+    double sparsity;                  /* share of the prunable weights that are zero */
+    char spoiled[256];                /* the tensor that stops the export; "": none */
+    char doubt[FINITE_WARNING_BYTES]; /* the warning about other NaN; "": none */
 };
 /* A model that only its trainer can run. */
 struct script_model {
@@ -142,15 +142,10 @@ int script_keep_trained(struct stage *s, struct err *err);
 int script_sync(const struct stage *s, const char *name, struct err *err);
 /* The ONNX file of a folder under another name. */
 int script_copy_onnx(const struct stage *s, const char *name, const char *dir, struct err *err);
-/* finite.c. has_counter: the tensor's layer has num_batches_tracked. */
-struct finite_counts {
-    uint64_t finite, nan, total, per_row;
-};
-bool finite_is_broken(const char *name, bool has_counter, struct finite_counts counts);
-/* Fills `spoiled` and `doubtful`. */
+/* finite.c. Fills `spoiled` and `doubt`. */
 int finite_scan(struct ckpt_reader *r, const struct ckpt_manifest *m, struct script_tensors *out,
                 struct err *err);
-/* Adds the doubtful tensor to the warning of the script's answer. */
+/* Adds `doubt` to the warning of the script's answer. */
 int finite_warn(struct stage *s, struct err *err);
 /* answer.c. Whether a manifest's description of the model names a framework. */
 bool script_framework(const char *model_json);

@@ -250,7 +250,8 @@ def test_a_placeholder_is_no_spoiled_running_average(workspace, forked):
     report = train(workspace, "placeholder", "fp64", ranks=(1,), epochs=1, train=ROLLBACK,
                    export=WEIGHTS)
     assert not kinds(report)
-    assert "'2.running_mean' contains NaN. In all, 2 tensors do." in report["export"]["warning"]
+    assert "'2.running_mean' has NaN or infinity in" in report["export"]["warning"]
+    assert "In all, 2 tensors have such values." in report["export"]["warning"]
     assert (workspace / "run/export/float/model.safetensors").exists()
 
 
@@ -261,7 +262,7 @@ def test_the_registry_repeats_the_warning_of_an_export(workspace, forked, words)
     for command in ("register", workspace / "run"), ("show", "net", "1"), ("promote", "net", "1"):
         done = harness.viaduct("models", *command, "--registry", workspace / "models")
         assert done.returncode == 0, done.stderr
-        for text in "warning", "'2.running_mean' contains NaN", "'state-average.0.spare' has NaN":
+        for text in "warning", "'2.running_mean' has NaN", "'state-average.0.spare' has NaN":
             assert (text in done.stderr) == bool(words), done.stderr
 
 

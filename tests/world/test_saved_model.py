@@ -156,15 +156,6 @@ def checked(folder: Path, tensors: dict) -> Optional[str]:
     return finite.check(folder / "model.safetensors")
 
 
-def test_the_cases_that_all_modes_share(root: Path) -> None:
-    lines = (root / "tests/fixtures/finite.txt").read_text().splitlines()
-    for name, *numbers in (line.split() for line in lines if line[0] != "#"):
-        has_counter, sound, nan, total, per_row, stops = map(int, numbers)
-        siblings = [name.rpartition(".")[0] + ".num_batches_tracked"] * has_counter
-        assert finite._is_broken(name, finite.Counts(sound, nan, 0, total, per_row), siblings,
-                                 bool(finite.PARAMETER.search(name))) == stops, name
-
-
 def test_any_nan_stops_a_save_that_follows_a_divergence(tmp_path: Path) -> None:
     assert checked(tmp_path, {"weight": torch.ones(4), "table": torch.tensor([1, math.nan])})
     with pytest.raises(ExportError, match="'table' is NaN"):

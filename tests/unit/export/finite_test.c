@@ -1,12 +1,12 @@
-/* The rule for NaN in an export, on the cases that the Python code must agree with. */
+/* The rule for NaN in an export. */
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 
-#include "export/stage.h"
+#include "base/finite.h"
 #include "tests/unit/unit.h"
 
-static void the_shared_cases_hold(void **state)
+static void the_cases_hold(void **state)
 {
     (void)state;
     char line[200];
@@ -22,7 +22,13 @@ static void the_shared_cases_hold(void **state)
         *at++ = '\0';
         for (unsigned i = 0; i < 6; i++)
             n[i] = strtoull(at, &at, 10);
-        if (finite_is_broken(line, n[0], (struct finite_counts){n[1], n[2], n[3], n[4]}) != n[5])
+        const struct finite_tensor t = {.name = line,
+                                        .has_counter = n[0],
+                                        .nan = n[2],
+                                        .total = n[3],
+                                        .minus_infinity = n[3] - n[1] - n[2],
+                                        .rows = n[3] / n[4]};
+        if (finite_is_broken(&t) != n[5])
             fail_msg("case %u, %s", count, line);
         count++;
     }
@@ -32,6 +38,6 @@ static void the_shared_cases_hold(void **state)
 
 int main(void)
 {
-    const struct CMUnitTest tests[] = {cmocka_unit_test(the_shared_cases_hold)};
+    const struct CMUnitTest tests[] = {cmocka_unit_test(the_cases_hold)};
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

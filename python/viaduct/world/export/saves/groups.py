@@ -5,7 +5,7 @@ import re
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any, NamedTuple
 
-from ....compress.finite import PARAMETER
+from ....common.native.finite import is_parameter
 from . import pickles, tensors, torch_save, values, words
 from .pickles import StandIn
 from .tensors import Tensor
@@ -174,7 +174,7 @@ def floats(group: Group, dimensions: int) -> list[str]:
 
 
 def has_layers(group: Group) -> bool:
-    return any(PARAMETER.search(name) for name in group.tensors)
+    return any(is_parameter(name) for name in group.tensors)
 
 
 def is_average(group: Group) -> bool:
@@ -198,7 +198,7 @@ def candidates(groups: Collection[Group]) -> list[Group]:
 def has_model(groups: Collection[Group], own: Collection[str]) -> bool:
     """Predictions and caches have no name of a layer's tensor. own: the model's, if it is known."""
     ends = {name.rpartition(".")[2] for name in own}
-    return any(PARAMETER.search(name) or name.rpartition(".")[2] in ends
+    return any(is_parameter(name) or name.rpartition(".")[2] in ends
                for group in candidates(groups) for name in group.tensors)
 
 

@@ -3,7 +3,8 @@ from __future__ import annotations
 
 import re
 
-from ....compress.finite import PARAMETER, STATISTICS
+from ....common.native.finite import is_parameter
+from ....compress.finite import STATISTICS
 
 
 def _any_of(words: str) -> re.Pattern[str]:
@@ -51,7 +52,7 @@ _NORMALIZER = _any_of(r"norm|normali[sz](er|ation|e)|standardi[sz]er|scaler|rms|
 
 
 def is_of_layer(path: str) -> bool:
-    return bool(PARAMETER.search(path)) or path.endswith((*STATISTICS, "num_batches_tracked"))
+    return is_parameter(path) or path.endswith((*STATISTICS, "num_batches_tracked"))
 
 
 def may_be_normalizer(stem: str) -> bool:
