@@ -10,6 +10,7 @@ import sys
 import time
 from pathlib import Path
 
+from viaduct.common import chunks
 from viaduct.loop.checkpoint import fetcher
 
 GATES, SITE = Path(sys.argv[1]), os.environ["VIADUCT_SITE"]
@@ -26,5 +27,5 @@ def stalling(lines: fetcher._Lines, subject: str, index: int) -> bytes:
     return take(lines, subject, index)
 
 
-fetcher.PIECE_BYTES, fetcher._Lines.take = 8192, stalling
+chunks.CHUNK_BYTES_MAX, chunks.WINDOW_BYTES_MAX, fetcher._Lines.take = 8192, 64 * 8192, stalling
 runpy.run_path(str(Path(__file__).with_name("hub_job.py")))

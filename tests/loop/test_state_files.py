@@ -18,6 +18,7 @@ from safetensors.torch import load_file
 from state_rig import WAIT_S, Rig, ViaductError, exact, label, net, train, weights
 from test_state import values
 
+from viaduct.common.chunks import Stream
 from viaduct.common.native import hdf5
 from viaduct.loop.checkpoint import seals, storage, transfer
 from viaduct.loop.state import tensor_file
@@ -267,7 +268,7 @@ def stream(tmp_path):
     rig.seal()
     rig.save()
     with rig.checkpoints.lent(label(1)) as folder:
-        return rig, transfer.pack(folder, 0, 1 << 30)[0]
+        return rig, b"".join(transfer.pack(folder, 0)[0])
 
 
 def test_a_checkpoint_travels_in_pieces_and_may_begin_again(tmp_path, stream):
@@ -277,7 +278,8 @@ def test_a_checkpoint_travels_in_pieces_and_may_begin_again(tmp_path, stream):
     while not done:
         assert there.checkpoints.labels() == []
         with rig.checkpoints.lent(label(1)) as folder:
-            piece, total = transfer.pack(folder, at, 5 if at < 20 else 7000)
+            parts, total = transfer.pack(folder, at)
+            piece = Stream(parts).answer(5 if at < 20 else 7000)
         done, at = there.checkpoints.receive(label(1), at, piece, total), at + len(piece)
     there.checkpoints.verify(label(1))
     there.restore(stored=True)

@@ -11,6 +11,7 @@ from unittest import mock
 import pytest
 from test_state_files import label, trained, weights
 
+from viaduct.common import chunks
 from viaduct.common.messages import mail, place
 from viaduct.common.settings import Settings
 from viaduct.loop.checkpoint import fetcher
@@ -62,7 +63,8 @@ class Sites:
 def sites(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Sites]:
     made = Sites(tmp_path)
     monkeypatch.setattr("viaduct.common.messages.post.Post", made.post)
-    monkeypatch.setattr(fetcher, "PIECE_BYTES", PIECE_BYTES)
+    monkeypatch.setattr(chunks, "CHUNK_BYTES_MAX", PIECE_BYTES)
+    monkeypatch.setattr(chunks, "WINDOW_BYTES_MAX", 16 * PIECE_BYTES)
     monkeypatch.setattr(fetcher, "ESTIMATE_S", PATIENCE_S)
     yield made
     made.donor.hear({})

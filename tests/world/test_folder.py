@@ -597,7 +597,7 @@ def test_a_folder_that_holds_the_run_directory_is_refused(make):
 
 
 def test_a_file_is_never_in_memory(make, monkeypatch):
-    monkeypatch.setattr("viaduct.world.folder.contents.pacing.WINDOW_BYTES_MAX", 1 << 20)
+    monkeypatch.setattr("viaduct.common.chunks.WINDOW_BYTES_MAX", 1 << 20)
     run = make()
     run.start()
     run.write(0, "large.pt", b"")

@@ -18,6 +18,7 @@ from world import folder_drawn
 from world.folder_drawn import content
 from world.folder_sites import files_in
 
+from viaduct.common import chunks
 from viaduct.common.messages.mail import WorldLost
 from viaduct.errors import ViaductError
 from viaduct.world.folder.contents import blocks, catalog, pacing, staging
@@ -365,7 +366,7 @@ def test_a_deletion_cancels_a_transfer(make):
 
 def test_a_transfer_continues_after_a_kill_although_the_save_was_overwritten(make, monkeypatch):
     monkeypatch.setattr(staging, "PIECE_BYTES_MIN", MIB)
-    monkeypatch.setattr(pacing, "WINDOW_BYTES_MAX", pacing.WINDOW_BYTES_MIN)
+    monkeypatch.setattr(chunks, "WINDOW_BYTES_MAX", chunks.WINDOW_BYTES_MIN)
     run = started(make)
     monkeypatch.setattr(pacing, "must_yield", lambda *_: run.starts == 1 and any(
         len(pooled(run, site)) > 13 for site in "ab"))
@@ -576,7 +577,7 @@ def test_a_program_on_one_disk_gets_the_library_too(make):
 
 @pytest.mark.parametrize(("rate", "delay_s"), [(2.5e6, 0.2), (25e6, 0.001), (125e6, 0.1)])
 def test_the_window_fills_a_link_with_a_short_queue(rate, delay_s):
-    window, asked, now_s, free_s, sent_bytes = pacing.Window(), [], 0, 0, 0
+    window, asked, now_s, free_s, sent_bytes = chunks.Window(), [], 0, 0, 0
     while now_s < 30:
         while size := window.next_chunk(sum(each[0] for each in asked), 1 << 40):
             free_s = max(free_s, now_s) + size / rate
@@ -596,7 +597,7 @@ def test_files_yield_to_gradients_unless_a_reader_waits(make, monkeypatch):
     run.write(0, "ckpt.pt", content(1, MIB))
     run.barrier()
     wait_for(lambda: len(asked) > 20)
-    assert run.world.sent_bytes[0] < pacing.CHUNK_BYTES_MIN
+    assert run.world.sent_bytes[0] < chunks.CHUNK_BYTES_MIN
     assert run.read(1, "ckpt.pt") == content(1, MIB)
     assert not must_yield(True, 0) and not must_yield(False, 1)
 

@@ -2,7 +2,7 @@
 
 The first ranks of the two sites talk through the relay of the parameter servers. A site asks in its
 notes, for as long as it wants the answer. So a broken transfer needs only a new ticket.
-It goes on where it broke, if the donor still has those files.
+It goes on where it broke, if the donor still has those files. common/chunks.py moves the bytes.
 
 The relay already reaches sites that nobody can dial, and checks their certificates. A store is only
 the second choice, because the same upload must end before the download begins.
@@ -19,6 +19,7 @@ from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING
 
 from ...common.checkpoint.labels import Key, Label
+from ...common.chunks import Pull, Stream, Window
 from ...common.native.link import Link
 from ...common.settings import Settings
 from ...common.size_text import size_text
@@ -33,8 +34,6 @@ if TYPE_CHECKING:
     from ...common.messages.post import Post
 
 CONNECTIONS = 4         # to each server
-PIECE_BYTES = 1 << 20
-BLOCK_PIECES, WINDOW_BLOCKS = 8, 8      # one answer for each block; 64 MiB are under way
 POLL_S, ESTIMATE_S, RETRY_S = 0.2, 10.0, 10.0
 DONOR, RECEIVER = 0, 1
 NAMED_FAILURE = 5       # of those in a row; a restart of a server or a site causes fewer
@@ -143,16 +142,21 @@ class Fetch:
     def _receive(self, lines: _Lines) -> None:
         lines.send("ready", 0, b"1")
         label, total, mark = read_head(lines.take("head", 0), self.ask)
-        first = _first_byte(self.ask, mark)
+        offset = first = _first_byte(self.ask, mark)
+        # The others train on meanwhile, so a window that yielded to them might never catch up.
+        pull = Pull(max(total - first, 0), Window(stays_open=True),
+                    lambda index, size: lines.send("ask", index, size.to_bytes(4, "little")),
+                    lambda index: lines.take("piece", index))
         began_s, has_told = time.monotonic(), False
-        for index, offset in enumerate(range(first, total, PIECE_BYTES)):
-            if self._checkpoints.receive(label, offset, lines.take("piece", index), total, mark):
+        while not pull.is_done:
+            pull.ask()
+            piece = pull.take()
+            if self._checkpoints.receive(label, offset, piece, total, mark):
                 self._link.saved(label["step"], False)
                 self._label = label
-            elif (index + 1) % BLOCK_PIECES == 0:
-                lines.send("got", index // BLOCK_PIECES, b"1")
+            offset = total - pull.unasked_bytes - pull.open_bytes
             if not has_told and (passed_s := time.monotonic() - began_s) > ESTIMATE_S:
-                has_told, rate = True, (index + 1) * PIECE_BYTES / passed_s
+                has_told, rate = True, (offset - first) / passed_s
                 self._link.notice("state_on_its_way", label["step"], (
                     f"site {self._settings.site} fetches {size_text(total)} from site "
                     f"{self.ask['donor']} at {rate * 8e-6:.0f} Mbit/s. That takes about "
@@ -223,17 +227,19 @@ class Donor:
         return (max if ask["step"] is None else min)(begun or found, key=key_of)
 
     def _send(self, lines: _Lines, ask: Ask, stop: threading.Event) -> None:
-        label, block_bytes = self._await_checkpoint(ask, stop), BLOCK_PIECES * PIECE_BYTES
+        label = self._await_checkpoint(ask, stop)
         with self._checkpoints.lent(label) as folder:
-            total, mark = transfer.pack(folder, 0, 0)[1], transfer.mark_of(folder)
+            mark = transfer.mark_of(folder)
+            offset, index = _first_byte(ask, mark), 0
+            parts, total = transfer.pack(folder, offset)
             lines.send("head", 0,
                        json.dumps({"label": label, "total": total, "mark": mark}).encode())
-            for block, offset in enumerate(range(_first_byte(ask, mark), total, block_bytes)):
-                if block >= WINDOW_BLOCKS:
-                    lines.take("got", block - WINDOW_BLOCKS)
-                data = transfer.pack(folder, offset, block_bytes)[0]
-                for index, at in enumerate(range(0, len(data), PIECE_BYTES), block * BLOCK_PIECES):
-                    self._link_is_free.wait()       # all sites wait for a merge, only one for this
-                    lines.send("piece", index, data[at:at + PIECE_BYTES])
-                self._sent_bytes += len(data)
+            stream = Stream(parts)
+            while offset < total:
+                size_bytes = int.from_bytes(lines.take("ask", index), "little")
+                piece = stream.answer(size_bytes)
+                self._link_is_free.wait()       # all sites wait for a merge, only one for this
+                lines.send("piece", index, piece)
+                offset, index = offset + size_bytes, index + 1
+                self._sent_bytes += len(piece)
                 self._link.sent(self._sent_bytes)

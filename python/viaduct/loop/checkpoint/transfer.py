@@ -4,11 +4,13 @@ The stream has the length of a list, the list of names and sizes as JSON, and th
 """
 from __future__ import annotations
 
+import functools
 import hashlib
 import json
 import os
 import re
 import shutil
+from collections.abc import Iterator
 from pathlib import Path
 
 from ...common.checkpoint.directory import same, sync
@@ -16,26 +18,33 @@ from ...common.checkpoint.labels import Label
 from ...common.native import encrypted, hdf5
 from ...errors import ViaductError
 
+READ_BYTES = 8 << 20
 MAX_LIST_BYTES, MAX_FILES, MAX_MANIFEST_BYTES = 16 << 20, 100_000, 64 << 20
 NAME = re.compile(r"(part-[0-9a-f-]{1,80}\.h5|state-[0-9]{1,8}(-frozen)?\.safetensors)"
                   rf"({encrypted.TAG})?|manifest\.json")
 
 
-def pack(folder: Path, offset: int, size: int) -> tuple[bytes, int]:
-    """model.h5 is left out: the receiver writes its own, so it cannot point to other files."""
+def pack(folder: Path, offset: int) -> tuple[Iterator[bytes], int]:
+    """Returns the stream from that offset on, and the size of the whole stream.
+
+    model.h5 is left out: the receiver writes its own, so it cannot point to other files.
+    """
     files = [(name, (folder / name).stat().st_size)
              for name in hdf5.all_files(folder) if name != "model.h5"]
     text = json.dumps(files).encode()
     head = len(text).to_bytes(8, "little") + text
-    data, at = bytearray(head[offset:offset + size]), len(head)
-    for name, length in files:
-        first, end = max(offset - at, 0), min(offset + size - at, length)
-        if first < end:
-            with open(folder / name, "rb") as file:
-                file.seek(first)
-                data += file.read(end - first)
-        at += length
-    return bytes(data), at
+
+    def parts() -> Iterator[bytes]:
+        yield head[offset:]
+        at = len(head)
+        for name, length in files:
+            if offset < at + length:
+                with open(folder / name, "rb") as file:
+                    file.seek(max(offset - at, 0))
+                    yield from iter(functools.partial(file.read, READ_BYTES), b"")
+            at += length
+
+    return filter(None, parts()), len(head) + sum(length for _, length in files)
 
 
 def mark_of(folder: Path) -> str:

@@ -1,12 +1,11 @@
 """Fetches the pieces that this site lacks, and serves those that others ask for.
 
-The receiver asks for each chunk, so it decides the order, the pace, and when to give up. Between
-two sites there are three lanes. Two take turns, so that the link works while the disk syncs a
-piece. The third carries only what a reader waits for.
+The receiver decides their order, and common/chunks.py moves their bytes. Between two sites there
+are three lanes. Two take turns, so that the link works while the disk syncs a piece. The third
+carries only what a reader waits for.
 """
 from __future__ import annotations
 
-import collections
 import contextlib
 import queue
 import threading
@@ -14,6 +13,7 @@ import time
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Callable
 
+from ....common.chunks import Pull, Stream, Window
 from ....errors import ViaductError
 from ..exchange.wires import WAIT_S, Wires
 from ..files.entries import Key, Malformed
@@ -36,26 +36,6 @@ class Cancelled(Exception):
     """Reports that nobody needs the pieces any more, or that the site now has more of them."""
 
 
-class _Stream:
-    """Cuts a stream of chunks into parts of other sizes."""
-
-    def __init__(self, chunks: Iterator[bytes]) -> None:
-        self._chunks, self._rest, self._at = chunks, memoryview(b""), 0
-
-    def take(self, size_bytes: int) -> Iterator[bytes]:
-        """Yields the next `size_bytes` bytes, or fewer at the end of the stream."""
-        while size_bytes and (rest := self._rest or memoryview(next(self._chunks, b""))):
-            chunk, self._rest = rest[:size_bytes], rest[size_bytes:]
-            size_bytes -= len(chunk)
-            self._at += len(chunk)
-            yield bytes(chunk)
-
-    def take_at(self, offset: int, size_bytes: int) -> Iterator[bytes]:
-        """Passes over the bytes up to that offset, and then yields as take() does."""
-        collections.deque(self.take(max(offset - self._at, 0)), maxlen=0)
-        yield from self.take(size_bytes)
-
-
 def _decode_order(pieces: object, spans: object) -> Order:
     if not isinstance(spans, list):
         raise Malformed("the parts of a job are not valid")
@@ -75,7 +55,7 @@ class Transfer:
         self._orders: dict[tuple[int, int], queue.Queue[Order | int]] = {
             (peer, lane): queue.Queue() for peer in peers for lane in range(len(LANES))}
         self.is_link_busy: Callable[[], bool] = bool
-        self._turns = {(peer, need): (threading.Lock(), pacing.Window())
+        self._turns = {(peer, need): (threading.Lock(), Window())
                        for peer in peers for need in LANES}
         for peer, lane in self._orders:
             wires.spawn(self._serve, peer, lane)
@@ -129,20 +109,19 @@ class Transfer:
 
     def _read(self, order: Order) -> Iterator[bytes]:
         for piece, spans in order:
-            stream = _Stream(self._read_piece(piece.sha256))
+            stream = Stream(self._read_piece(piece.sha256))
             for span in spans:
                 yield from stream.take_at(*span)
 
     def _serve(self, peer: int, lane: int) -> None:
-        stream = _Stream(iter(()))
+        stream = Stream(iter(()))
         while not self._wires.ended.is_set():
             with contextlib.suppress(queue.Empty):
                 order = self._orders[peer, lane].get(timeout=WAIT_S)
                 if isinstance(order, list):
-                    stream = _Stream(self._read(order))
+                    stream = Stream(self._read(order))
                 else:
-                    chunk = b"".join(stream.take(min(order, pacing.CHUNK_BYTES_MAX)))
-                    self._wires.mail.send([peer], b"%s/%d" % (KEY, lane), chunk)
+                    self._wires.mail.send([peer], b"%s/%d" % (KEY, lane), stream.answer(order))
 
     # ---- the receiver ----
     def _job(self, peer: int, lane: int) -> Job:
@@ -161,17 +140,15 @@ class Transfer:
     def _fetch(self, peer: int, lane: int) -> None:
         changed, hurried = self._catalog.changed, [peer] * (LANES[lane] == READER)
         while True:
-            asked: collections.deque[tuple[int, float]] = collections.deque()
-            with contextlib.ExitStack() as turn, contextlib.suppress(Cancelled):
+            with contextlib.ExitStack() as turn:
                 turn.enter_context(self._turns[peer, LANES[lane]][0])
                 with changed:
                     self._wires.wait(changed, lambda: self._job(peer, lane))
                     job = self._job(peer, lane)
                     self._taken_bytes.update(dict.fromkeys(job, 0))
                 self._hurried.update(hurried)
-                self._fetch_job(peer, lane, job, asked, turn.close)
-            for _ in asked:
-                self._take(peer, lane)
+                pull = self._fetch_job(peer, lane, job, turn.close)
+            pull.drain()
             self._wires.send([peer], KEY, "job", lane, [], [])      # the sender closes its file
             self._hurried.difference_update(hurried)
             with changed:
@@ -184,22 +161,26 @@ class Transfer:
             return [blocks.Part(piece.sha256, 0, piece.size_bytes)]
         return self._catalog.blocks.plan(piece, self._catalog.pool.has)
 
-    def _fetch_job(self, peer: int, lane: int, job: Job,
-                   asked: collections.deque[tuple[int, float]],
-                   end_turn: Callable[[], None]) -> None:
+    def _fetch_job(self, peer: int, lane: int, job: Job, end_turn: Callable[[], None]) -> Pull:
+        """Fetches and stores a job. Returns its Pull, whose last chunks may still be under way."""
         plans = {piece: self._plan(piece) for piece in job}
         sources = {part.source for parts in plans.values() for part in parts if part.source}
+        pull = Pull(_lacking_bytes(plans.values()), self._turns[peer, LANES[lane]][1],
+                    lambda _, size: self._wires.send([peer], KEY, "chunk", lane, size),
+                    lambda _: self._take(peer, lane))
         self._catalog.pool.hold(sources)
         try:
             self._wires.send([peer], KEY, "job", lane, list(job),
                              list(map(blocks.lacking, plans.values())))
-            self._store(job, plans, _Stream(self._chunks(peer, lane, job, plans, asked, end_turn)))
+            with contextlib.suppress(Cancelled):
+                self._store(job, plans, Stream(self._chunks(lane, job, pull, end_turn)))
         finally:
             self._catalog.pool.release(sources)
+        return pull
 
-    def _store(self, job: Job, plans: Plans, stream: _Stream) -> None:
+    def _store(self, job: Job, plans: Plans, stream: Stream) -> None:
         def assembled(piece: Piece) -> Iterator[bytes]:
-            sources = {part.source: _Stream(self._read_piece(part.source))
+            sources = {part.source: Stream(self._read_piece(part.source))
                        for part in plans[piece] if part.source}
             for source, offset, size_bytes in plans[piece]:
                 for chunk in (sources[source].take_at(offset, size_bytes) if source
@@ -222,35 +203,26 @@ class Transfer:
             self._wires.check()
         return bytes(message[1])
 
-    def _chunks(self, peer: int, lane: int, job: Job, plans: Plans,
-                asked: collections.deque[tuple[int, float]],
+    def _chunks(self, lane: int, job: Job, pull: Pull,
                 end_turn: Callable[[], None]) -> Iterator[bytes]:
-        """Asks a peer for the chunks of a job, and yields them as they arrive.
-
-        asked: gets the size and the time of each chunk that has not arrived.
-        """
-        left_bytes, items = _lacking_bytes(plans.values()), set(job.values())
-        window, staged_count = self._turns[peer, LANES[lane]][1], -1
-        while left_bytes or asked:
+        """Asks for the chunks of a job while the link has room, and yields them as they arrive."""
+        items, staged_count = set(job.values()), -1
+        while not pull.is_done:
             self._wires.check()
             if not any(any(item.needs) for item in items):
                 raise Cancelled
             # This site's own new files may have the same tensors, so they come first.
             is_busy = self._catalog.is_staging(self._wires.rank) or bool(self._hurried)
             if staged_count != (staged_count := self._catalog.staged_count) and _lacking_bytes(
-                    self._plan(piece) for piece in job) < left_bytes:
+                    self._plan(piece) for piece in job) < pull.unasked_bytes:
                 raise Cancelled
             is_urgent = LANES[lane] == READER or any(item.needs[READER] for item in items)
             if is_urgent or not pacing.must_yield(is_busy or self.is_link_busy(), time.monotonic()):
-                while size := window.next_chunk(sum(each[0] for each in asked), left_bytes):
-                    self._wires.send([peer], KEY, "chunk", lane, size)
-                    asked.append((size, time.monotonic()))
-                    left_bytes -= size
-            if not asked:
+                pull.ask()
+            if not pull.open_bytes:
                 time.sleep(PAUSE_S)
                 continue
-            chunk, (size, asked_s) = self._take(peer, lane), asked.popleft()
-            window.arrived(size, time.monotonic() - asked_s, is_urgent)
-            if not left_bytes and not asked:
+            chunk = pull.take(is_urgent)
+            if pull.is_done:
                 end_turn()
             yield chunk
