@@ -2,7 +2,8 @@
 
 Nothing here has run on a GPU. The real code runs on the simulated GPU of the tests, with tensors
 that have no storage. This file prices its counts. Run it on a quiet machine, with the Python of
-build/venv-oracle.
+build/venv-oracle. The step of an unchanged program comes from `viaduct plan`, so copy new costs
+into plan/world.c.
 """
 from __future__ import annotations
 
@@ -36,6 +37,7 @@ CASES: dict[str, tuple[int, dict[str, Any]]] = {
     "local": (2, {"mode": "local", "every": 50, "overlap": 25, "codec": "int4"})}
 # Of unchanged programs: how each model trains, and how many of its layers run.
 PROGRAMS = {"1B": ("ddp", 2), "8B": ("fsdp", 1)}
+PARAMETERS = {"1B": 1_235_814_400, "8B": 8_030_261_248}
 CORE_RATIO = 3      # a server's core against one that encrypts 1.2 GB/s with AES-GCM
 TELLS_SETTINGS = """import os, time
 with open(f"{os.getpid()}", "w") as file:
@@ -109,7 +111,7 @@ def added_s(parts: Mapping[str, Counts], settings: Settings, alone_s: float,
 
 
 class Costs(NamedTuple):
-    """Holds what an unchanged program pays on any link. plan/world.c has these numbers too."""
+    """Holds what an unchanged program pays on any link. plan/world.c has the last ones."""
 
     link_bytes: float   # of an exchange, each way
     step_s: float       # holds up the program in each step
@@ -138,16 +140,22 @@ def costs_of(parts: Mapping[str, Counts]) -> Costs:
                  parts.get("unanswered", exchange)["link_bytes"])
 
 
-def program_step_s(costs: Costs, between: Mapping[str, Any], alone_s: float, bytes_per_s: float,
-                   link_ratio: float) -> tuple[float, str]:
-    """Returns a mean step, and the slowest stage of an exchange. The stages work side by side."""
-    slowest_s, slowest = max(
-        (link_ratio * costs.link_bytes / bytes_per_s, "the link"), (costs.rank_s, "a rank"),
-        (costs.server_s, "a server"), (costs.gpu_s, "a GPU"),
-        (costs.link_bytes / costs.ahead_bytes * ROUND_TRIP_S / 2, "the wait for answers"))
-    step_s, exchange_s = alone_s + costs.step_s, slowest_s + ROUND_TRIP_S
-    unhidden_s = max(exchange_s - between.get("overlap", 0) * step_s, 0)
-    return step_s + (costs.round_s + unhidden_s) / between.get("every", 1), slowest
+def planned(case: str, model: str, bytes_per_s: float, gpus: int) -> dict[str, Any]:
+    """Returns what `viaduct plan` predicts for an unchanged program at two sites."""
+    with tempfile.TemporaryDirectory() as folder:
+        Path(folder, "train.py").touch()
+        Path(folder, "job.yaml").write_text(json.dumps({
+            "viaduct": "v1", "name": "gpt", "parallel": "torchrun", "export": None,
+            "worker": {"program": "train.py"}, "sync": {"between": CASES[case][1]},
+            "coordinator": {"listen": "127.0.0.1:7000", "address": "127.0.0.1:7000"},
+            "sites": [{"name": "a", "via": "local", "ranks": gpus, "ps_shards": 2 * gpus},
+                      {"name": "b", "via": "join", "ranks": gpus, "ps_shards": 0}]}))
+        found: dict[str, Any] = json.loads(subprocess.check_output(
+            [ROOT / "viaduct", "plan", "job.yaml", "--json", "--model", str(PARAMETERS[model]),
+             "--link", f"{8e-9 * bytes_per_s:g}Gbit/s,{1e3 * ROUND_TRIP_S / 2:g}ms",
+             "--shard", str(gpus if PROGRAMS[model][0] == "fsdp" else 1),
+             "--step-time", str(ALONE_S[model])], cwd=folder))
+    return found
 
 
 def print_counts(parts: Mapping[str, Counts]) -> None:
@@ -156,15 +164,17 @@ def print_counts(parts: Mapping[str, Counts]) -> None:
                                           in sorted(counts.items()) if amount and ":" not in key}))
 
 
-def print_program(case: str, model: str, costs: Costs, link_ratio: float) -> None:
+def print_program(case: str, model: str, costs: Costs, gpus: int) -> None:
     for rate in (10e9 / 8, 100e9 / 8) if case == "sync" else (LINK_BYTES_PER_S,):
         alone_s, bytes_s = ALONE_S[model], costs.link_bytes / rate
-        step_s, slowest = program_step_s(costs, CASES[case][1], alone_s, rate, link_ratio)
+        plan = planned(case, model, rate, gpus)
+        step_s, slowest = plan["step_seconds_predicted"], plan["slowest_stage"]
         ratio = (f"alone plus {(step_s - alone_s) / bytes_s:.2f} times the link's {bytes_s:.2f} s"
                  if case == "sync" else f"{step_s / alone_s:.3f} times alone")
         print(f"{case} {model}, {8 * rate / 1e9:g} Gbit/s: an estimated {step_s:.3f} s, {ratio}; "
               f"the slowest stage is {slowest}")
-    print("   ", ", ".join(f"{name} {each:.3g}" for name, each in costs._asdict().items()))
+    print("    counted now, for plan/world.c:",
+          ", ".join(f"{name} {each:.3g}" for name, each in costs._asdict().items()))
 
 
 def estimate_programs(options: argparse.Namespace) -> None:
@@ -179,7 +189,7 @@ def estimate_programs(options: argparse.Namespace) -> None:
                 else:
                     parts = runs.count_sync(*run, options.steps if case == "sync" else 1)
                 if case in CASES:
-                    print_program(case, model, costs_of(parts), options.link_ratio)
+                    print_program(case, model, costs_of(parts), options.gpus)
                 if "memory" in parts:
                     extra_bytes = max(part["extra_bytes"] for part in parts.values())
                     print(f"{case} {model}: {extra_bytes / 1e9:.2f} GB more on a GPU")
@@ -214,7 +224,7 @@ def main() -> None:
     parser.add_argument("--gpus", type=int, default=8, help="of a site")
     parser.add_argument("--steps", type=int, default=4, help="whose medians count")
     parser.add_argument("--link-ratio", type=float, default=1.1,
-                        help="an exchange's time over what the link needs for its bytes")
+                        help="an own loop's exchange over the time that its bytes need")
     parser.add_argument("--counts", action="store_true", help="print them too")
     options = parser.parse_args()
     cases = list(CASES) if options.parallel == "script" else ["sync", "local", "megatron"]

@@ -1,7 +1,7 @@
 /* The step of an unchanged program on GPUs, from the size of its model and its time alone.
  *
- * This repeats program_step_s() of bench/gpu_estimate.py, with the costs that it has printed.
- * tests/world/test_plan.py compares the two. Nothing here was measured on a GPU. */
+ * The costs are those that `bench/gpu_estimate.py --parallel torchrun` has counted, each in one
+ * run on a Xeon with 2 GHz. Nothing here was measured on a GPU. */
 #include <math.h>
 
 #include "base/base.h"
@@ -12,7 +12,7 @@
 #define COUNTED_RANKS 8.0 /* of each of the benchmark's two sites */
 #define COUNTED_SERVERS 16.0
 
-/* As `Costs` of the benchmark, and the table in bench/README.md. */
+/* As `Costs` of the benchmark. */
 struct costs {
     double link_bytes, step_s, round_s, rank_s, server_s, gpu_s, ahead_bytes;
 };
