@@ -67,8 +67,6 @@ void *arena_alloc(struct arena *a, size_t size_bytes, size_t align)
     if (at > a->size_bytes || size_bytes > a->size_bytes - at)
         return NULL;
     a->used_bytes = at + size_bytes;
-    if (a->used_bytes > a->peak_bytes)
-        a->peak_bytes = a->used_bytes;
     return a->memory + at;
 }
 
@@ -79,11 +77,4 @@ char *arena_strdup(struct arena *a, const char *s)
     if (copy)
         memcpy(copy, s, n);
     return copy;
-}
-
-void arena_reset(struct arena *a, size_t mark)
-{
-    CHECK(mark <= a->used_bytes);
-    memset(a->memory + mark, 0, a->used_bytes - mark); /* arena_alloc promises zeroed memory */
-    a->used_bytes = mark;
 }

@@ -9,7 +9,7 @@
 
 struct arena {
     uint8_t *memory;
-    size_t size_bytes, used_bytes, peak_bytes;
+    size_t size_bytes, used_bytes;
 };
 
 int arena_init(struct arena *a, size_t size_bytes, struct err *err);
@@ -17,11 +17,6 @@ void arena_fini(struct arena *a);
 /* Zeroed memory at `align` (power of two, 64 when 0); NULL when the budget is spent. */
 void *arena_alloc(struct arena *a, size_t size_bytes, size_t align);
 char *arena_strdup(struct arena *a, const char *s);
-static inline size_t arena_mark(const struct arena *a)
-{
-    return a->used_bytes;
-}
-void arena_reset(struct arena *a, size_t mark);
 
 /* Big long-lived buffers: mmap, MADV_HUGEPAGE from 2 MiB up, zeroed, 4096-aligned. NULL with err
  * set on failure. */

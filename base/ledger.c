@@ -70,11 +70,6 @@ uint32_t ledger_step_max(struct ledger l)
     return (uint32_t)(l.samples / steps + (l.samples % steps != 0));
 }
 
-uint32_t ledger_lane_min(struct ledger l, unsigned lanes)
-{
-    return ledger_step_min(l) / lanes;
-}
-
 uint32_t ledger_lane_max(struct ledger l, unsigned lanes)
 {
     return (ledger_step_max(l) + lanes - 1) / lanes;

@@ -40,10 +40,9 @@ struct ledger_span ledger_step(struct ledger l, uint64_t step);
 uint32_t ledger_uneven_epochs(struct ledger l, uint64_t step, uint64_t position);
 /* The samples of one lane of a step; count is 0 when the step has fewer samples than lanes. */
 struct ledger_span ledger_lane(struct ledger l, uint64_t step, unsigned lanes, unsigned lane);
-/* The fewest and the most samples that a step of an even epoch has, and that a lane has. */
+/* The fewest and the most samples that a step of an even epoch has, and the most of a lane. */
 uint32_t ledger_step_min(struct ledger l);
 uint32_t ledger_step_max(struct ledger l);
-uint32_t ledger_lane_min(struct ledger l, unsigned lanes);
 uint32_t ledger_lane_max(struct ledger l, unsigned lanes);
 
 #endif

@@ -120,18 +120,6 @@ int viaduct_ckpt_adopt(const char *dir, const char *manifest, uint64_t size_byte
     return answer(rc, &err, error);
 }
 
-int viaduct_ckpt_withdraw(const char *dir, struct viaduct_error *error)
-{
-    struct err err = ERR_INIT;
-    int rc = ckpt_withdraw(&fs_real, dir);
-    if (rc == -ENOENT)
-        return 0;
-    /* durably, because the caller replaces files next */
-    rc = rc < 0 ? err_errno(&err, -rc, "cannot remove the manifest of %s", dir)
-                : fs_fsync_dir(&fs_real, dir, &err);
-    return answer(rc, &err, error);
-}
-
 int viaduct_ckpt_prune(const char *site_dir, uint32_t keep, struct viaduct_error *error)
 {
     struct err err = ERR_INIT;

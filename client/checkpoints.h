@@ -29,7 +29,6 @@ VIADUCT_API uint64_t viaduct_ckpt_checksum(const void *data, uint64_t size_bytes
 /* Publishes a folder whose parts and files came from another site, if they match this manifest. */
 VIADUCT_API int viaduct_ckpt_adopt(const char *dir, const char *manifest, uint64_t size_bytes,
                                    struct viaduct_error *error);
-VIADUCT_API int viaduct_ckpt_withdraw(const char *dir, struct viaduct_error *error);
 VIADUCT_API int viaduct_ckpt_prune(const char *site_dir, uint32_t keep,
                                    struct viaduct_error *error);
 

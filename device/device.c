@@ -58,10 +58,6 @@ enum mem_space device_space(const struct device *d)
 {
     return d->ops->space;
 }
-const char *device_kind(const struct device *d)
-{
-    return d->ops->kind;
-}
 
 unsigned device_index(const struct device *d)
 {

@@ -76,7 +76,6 @@ void device_close(struct device *d);
  * stays allocated until the process ends. */
 void device_abandon(struct device *d);
 enum mem_space device_space(const struct device *d);
-const char *device_kind(const struct device *d);           /* without ":N" */
 unsigned device_index(const struct device *d);             /* N, or 0 */
 const struct gpu_info *device_gpu(const struct device *d); /* NULL: not a GPU */
 

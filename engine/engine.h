@@ -99,7 +99,6 @@ struct quantized_engine;
 int quantized_engine_open(const struct quantized_model *m, struct device *d, uint32_t batch_max,
                           const char *kernels, struct quantized_engine **out, struct err *err);
 void quantized_engine_close(struct quantized_engine *e);
-const char *quantized_engine_kernels(const struct quantized_engine *e);
 int quantized_engine_predict(struct quantized_engine *e, const uint8_t *pixels,
                              const uint8_t *labels, uint64_t count, uint8_t *predicted,
                              struct lane_metrics *out, struct err *err);

@@ -160,11 +160,6 @@ void quantized_engine_close(struct quantized_engine *e)
     free(e);
 }
 
-const char *quantized_engine_kernels(const struct quantized_engine *e)
-{
-    return e->set->name;
-}
-
 static size_t sample_elems(const struct quantized_engine *e)
 {
     const struct edge *x = &e->m->graph->edge[e->m->graph->pixels];

@@ -429,12 +429,6 @@ int rundirs_open_from(struct opened_run *o, const char *dir, const struct job *j
     return rc;
 }
 
-int rundirs_open(struct opened_run *o, const char *dir, const struct job *job, bool resume,
-                 struct err *err)
-{
-    return rundirs_open_from(o, dir, job, resume, NULL, err);
-}
-
 void rundirs_close(struct opened_run *o)
 {
     char path[sizeof o->run.sockets + NAME_MAX + 2];

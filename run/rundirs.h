@@ -32,10 +32,8 @@ struct opened_run {
 };
 /* Locks DIR and fills it for `job`. New: DIR must be empty or missing (ERR_CONFLICT). resume: keeps
  * the job id, refuses changes that would make another run of it (job_resume_check), waits for
- * processes of an earlier start or ends them; a run that trains is ERR_CONFLICT at once. */
-int rundirs_open(struct opened_run *o, const char *dir, const struct job *job, bool resume,
-                 struct err *err);
-/* The same with `--from`, unless that is NULL (origin.h). */
+ * processes of an earlier start or ends them; a run that trains is ERR_CONFLICT at once.
+ * from: the value of `--from`, or NULL (origin.h). */
 int rundirs_open_from(struct opened_run *o, const char *dir, const struct job *job, bool resume,
                       const char *from, struct err *err);
 /* Whether another start has the run: then nothing of it is this one's, but its own children. */

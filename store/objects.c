@@ -172,29 +172,6 @@ int store_verify(const char *address, const struct store_files *files, struct er
     return rc;
 }
 
-static int put(const char *dir, const char *address, struct store_files *files, struct err *err)
-{
-    TRY(store_files_hash(dir, files, err));
-    TRY(store_send(dir, address, files, err));
-    return store_verify(address, files, err);
-}
-
-int store_put(const char *dir, const char *address, const char *last, struct err *err)
-{
-    struct store_files files;
-    struct store_file final = {0};
-    TRY(store_files_of(dir, &files, err));
-    struct store_file *at = last ? store_files_find(&files, last) : NULL;
-    if (at) {
-        final = *at;
-        *at = files.file[--files.count];
-    }
-    int rc = last && !at ? err_set(err, ERR_NOT_FOUND, "%s has no %s", dir, last)
-                         : put(dir, address, &files, err);
-    store_files_fini(&files);
-    return rc < 0 || !last ? rc : put(dir, address, &(struct store_files){&final, 1, 1}, err);
-}
-
 static int get(const char *address, const char *dir, const struct store_files *files,
                struct err *err)
 {

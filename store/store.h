@@ -87,8 +87,6 @@ int store_send(const char *dir, const char *address, const struct store_files *f
                struct err *err);
 /* Reads these files in the store, without a local copy, and compares their SHA-256. */
 int store_verify(const char *address, const struct store_files *files, struct err *err);
-/* Uploads and verifies a folder. Only then the file `last` follows, if that is not NULL. */
-int store_put(const char *dir, const char *address, const char *last, struct err *err);
 /* Downloads these files of a folder; NULL: all. It checks sizes. The caller checks the contents. */
 int store_get(const char *address, const char *dir, const struct store_files *files,
               struct err *err);

@@ -179,10 +179,6 @@ uint64_t solo_steps(const struct solo *s)
 {
     return s->steps;
 }
-uint64_t solo_step_now(const struct solo *s)
-{
-    return s->step;
-}
 int solo_weights(const struct solo *s, const float **out, struct err *err)
 {
     *out = s->learner.host.weights;

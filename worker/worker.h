@@ -103,7 +103,6 @@ void solo_close(struct solo *s);
 int solo_step(struct solo *s, struct lane_metrics *out, struct err *err);
 int solo_eval(struct solo *s, struct lane_metrics *out, struct err *err);
 uint64_t solo_steps(const struct solo *s); /* of the whole run by the spec */
-uint64_t solo_step_now(const struct solo *s);
 /* In host memory, valid until the next step. */
 int solo_weights(const struct solo *s, const float **out, struct err *err);
 const char *solo_kernels(const struct solo *s); /* engine_name */

@@ -128,10 +128,10 @@ def test_an_exception_of_read_publishes_nothing(tmp_path):
     assert not list(tmp_path.iterdir())
 
 
-def test_another_checkpoint_of_a_step_needs_a_withdrawal(folder):
+def test_another_checkpoint_of_a_step_needs_a_folder_without_a_manifest(folder):
     with pytest.raises(ViaductError, match="different checkpoint"):
         write(folder, model(1))
-    hdf5.withdraw(folder)
+    (folder / "manifest.json").unlink()
     assert not hdf5.present(folder)
     write(folder, model(2))
     assert len(list(folder.glob("part-*"))) == 1

@@ -117,12 +117,6 @@ def difference(got: Tensors, want: Tensors) -> float:
     return worst
 
 
-def shorter(example: Tensors, axis: int) -> Tensors:
-    """The same inputs with less of one axis."""
-    return tuple(t.narrow(axis, 0, max(1, t.shape[axis] // 2)) if t.dim() > axis else t
-                 for t in example)
-
-
 def cause_of(error: BaseException) -> str:
     """The first line of the innermost error. The outer ones only name the exporter's stage."""
     while error.__cause__:

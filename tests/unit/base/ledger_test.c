@@ -98,7 +98,7 @@ static void lanes_cut_a_step(void **state)
                 }
                 assert_int_equal(at, s.first + s.count);
             }
-            assert_int_equal(ledger_lane_min(ledgers[i], lanes), fewest);
+            assert_int_equal(ledger_step_min(ledgers[i]) / lanes, fewest);
             assert_int_equal(ledger_lane_max(ledgers[i], lanes), most);
             /* an engine compiles a program for each size: two at most */
             assert_true(most - fewest <= 1);

@@ -90,7 +90,7 @@ static void a_new_run_has_what_its_processes_look_for(void **state)
     struct job again;
     char path[200];
     struct stat st;
-    assert_ok(rundirs_open(&o, r->run, &r->job, false, &e));
+    assert_ok(rundirs_open_from(&o, r->run, &r->job, false, NULL, &e));
     assert_false(o.resumed);
     assert_int_equal(strlen(o.run.job), 16);
     assert_int_equal(rundir_site(&o.run, "two"), 1);
@@ -115,13 +115,13 @@ static void what_is_there_is_not_written_over(void **state)
     struct room *r = *state;
     struct err e = ERR_INIT;
     struct opened_run o;
-    assert_int_equal(rundirs_open(&o, r->run, &r->job, true, &e), ERR_NOT_FOUND);
+    assert_int_equal(rundirs_open_from(&o, r->run, &r->job, true, NULL, &e), ERR_NOT_FOUND);
     assert_int_equal(mkdir(r->run, 0700), 0);
     write_file(r, "mine", "x");
-    assert_int_equal(rundirs_open(&o, r->run, &r->job, false, &e), ERR_CONFLICT);
+    assert_int_equal(rundirs_open_from(&o, r->run, &r->job, false, NULL, &e), ERR_CONFLICT);
     assert_non_null(strstr(e.text, "contains no run"));
     assert_null(strstr(e.text, "--resume"));
-    assert_int_equal(rundirs_open(&o, r->run, &r->job, true, &e), ERR_CONFLICT);
+    assert_int_equal(rundirs_open_from(&o, r->run, &r->job, true, NULL, &e), ERR_CONFLICT);
     assert_non_null(strstr(e.text, "no run to resume"));
     assert_false(exists(r, "state"));
 }
@@ -132,20 +132,20 @@ static void a_resume_keeps_the_job_and_forgets_its_processes(void **state)
     struct err e = ERR_INIT;
     struct opened_run first, second;
     struct job other;
-    assert_ok(rundirs_open(&first, r->run, &r->job, false, &e));
+    assert_ok(rundirs_open_from(&first, r->run, &r->job, false, NULL, &e));
     write_file(r, "state/agent-one.children", "launched 3 0 4\n");
     write_file(r, "state/gang-one", "4 world\n");
     write_file(r, "state/coordinator.addr", "unix:/nowhere\n");
     write_file(r, "state/failpoint-worker-join-kill-1", "1\n");
     write_file(r, "metrics.jsonl", "{}\n"); /* it has trained */
     rundirs_close(&first);
-    assert_int_equal(rundirs_open(&second, r->run, &r->job, false, &e), ERR_CONFLICT);
+    assert_int_equal(rundirs_open_from(&second, r->run, &r->job, false, NULL, &e), ERR_CONFLICT);
     load(&other, "train.batch=64");
-    assert_int_equal(rundirs_open(&second, r->run, &other, true, &e), ERR_USAGE);
+    assert_int_equal(rundirs_open_from(&second, r->run, &other, true, NULL, &e), ERR_USAGE);
     assert_non_null(strstr(e.text, "train.batch was 256 and is 64 now"));
     job_fini(&other);
     load(&other, "sites=[{name: one, via: local, ranks: 3}]");
-    assert_ok(rundirs_open(&second, r->run, &other, true, &e));
+    assert_ok(rundirs_open_from(&second, r->run, &other, true, NULL, &e));
     job_fini(&other);
     assert_true(second.resumed);
     assert_string_equal(second.run.job, first.run.job);
@@ -164,7 +164,7 @@ static void a_completed_run_has_nothing_left_unless_more_is_asked(void **state)
     struct job more;
     bool completed;
     char status[32];
-    assert_ok(rundirs_open(&o, r->run, &r->job, false, &e));
+    assert_ok(rundirs_open_from(&o, r->run, &r->job, false, NULL, &e));
     rundirs_close(&o);
     rundirs_status(r->run, status, sizeof status);
     assert_string_equal(status, "");
@@ -192,21 +192,21 @@ static void a_resume_needs_what_the_run_left(void **state)
     struct err e = ERR_INIT;
     struct opened_run o;
     char path[200];
-    assert_ok(rundirs_open(&o, r->run, &r->job, false, &e));
+    assert_ok(rundirs_open_from(&o, r->run, &r->job, false, NULL, &e));
     rundirs_close(&o);
     write_file(r, "report.json",
                "{\"status\": \"failed\", \"checkpoint\": {\"path\": \"ckpt/one/step-00000010\", "
                "\"step\": 10}}");
-    assert_int_equal(rundirs_open(&o, r->run, &r->job, true, &e), ERR_NOT_FOUND);
+    assert_int_equal(rundirs_open_from(&o, r->run, &r->job, true, NULL, &e), ERR_NOT_FOUND);
     assert_non_null(strstr(e.text, "ckpt/one/step-00000010"));
     snprintf(path, sizeof path, "%s/ckpt/two/step-00000010", r->run);
     assert_ok(fs_mkdirs(&fs_real, path, &e));
     /* whether it is whole, the coordinator sees */
     write_file(r, "ckpt/two/step-00000010/manifest.json", "{}");
-    assert_ok(rundirs_open(&o, r->run, &r->job, true, &e));
+    assert_ok(rundirs_open_from(&o, r->run, &r->job, true, NULL, &e));
     rundirs_close(&o);
     write_file(r, "spec.yaml", "viaduct: v1\nname");
-    assert_int_equal(rundirs_open(&o, r->run, &r->job, true, &e), ERR_USAGE);
+    assert_int_equal(rundirs_open_from(&o, r->run, &r->job, true, NULL, &e), ERR_USAGE);
     assert_non_null(strstr(e.text, "spec.yaml is damaged (line "));
 }
 
@@ -229,7 +229,7 @@ static void what_a_run_leaves_behind_is_ended(void **state)
     struct err e = ERR_INIT;
     struct opened_run o;
     int status;
-    assert_ok(rundirs_open(&o, r->run, &r->job, false, &e));
+    assert_ok(rundirs_open_from(&o, r->run, &r->job, false, NULL, &e));
     pid_t child = leave_behind(&o);
     rundirs_close(&o);
     assert_int_equal(waitpid(child, &status, 0), child);
@@ -244,7 +244,7 @@ static void who_only_looks_is_left_alone(void **state)
     struct opened_run o;
     char path[200], byte;
     int ready[2];
-    assert_ok(rundirs_open(&o, r->run, &r->job, false, &e));
+    assert_ok(rundirs_open_from(&o, r->run, &r->job, false, NULL, &e));
     snprintf(path, sizeof path, "%s/state/lock", r->run);
     assert_int_equal(pipe(ready), 0);
     pid_t child = fork();
@@ -271,7 +271,7 @@ static void a_resume_waits_for_those_of_an_earlier_start(void **state)
     struct room *r = *state;
     struct err e = ERR_INIT;
     struct opened_run o, again;
-    assert_ok(rundirs_open(&o, r->run, &r->job, false, &e));
+    assert_ok(rundirs_open_from(&o, r->run, &r->job, false, NULL, &e));
     pid_t child = leave_behind(&o), killer = fork();
     if (killer == 0) {
         close(o.supervisor_fd);
@@ -283,7 +283,7 @@ static void a_resume_waits_for_those_of_an_earlier_start(void **state)
     close(o.supervisor_fd); /* as kill -9 of `viaduct run` would */
     close(o.lock_fd);
     uint64_t begin = clock_now_ms();
-    assert_ok(rundirs_open(&again, r->run, &r->job, true, &e));
+    assert_ok(rundirs_open_from(&again, r->run, &r->job, true, NULL, &e));
     assert_true(clock_now_ms() - begin < 5000);
     assert_int_equal(waitpid(child, NULL, 0), child);
     assert_int_equal(waitpid(killer, NULL, 0), killer);
@@ -295,7 +295,7 @@ static void certificates_for_every_role_of_every_site(void **state)
     struct room *r = *state;
     struct err e = ERR_INIT;
     struct opened_run o;
-    assert_ok(rundirs_open(&o, r->run, &r->job, false, &e));
+    assert_ok(rundirs_open_from(&o, r->run, &r->job, false, NULL, &e));
     assert_ok(rundirs_identities(&o.run, &r->job.spec, &e));
     char dir[600];
     struct identity *i;
@@ -318,9 +318,9 @@ static void a_second_start_of_a_slurm_job_is_fenced(void **state)
     setenv("SLURM_JOB_ID", "77", 1);
     setenv("SLURMD_NODENAME", "n1", 1);
     setenv("SLURM_RESTART_COUNT", "1", 1);
-    assert_ok(rundirs_open(&first, r->run, &r->job, false, &e));
+    assert_ok(rundirs_open_from(&first, r->run, &r->job, false, NULL, &e));
     assert_int_equal(rundir_start_token(&first.run, token), 0);
-    assert_int_equal(rundirs_open(&second, r->run, &r->job, true, &e), ERR_CONFLICT);
+    assert_int_equal(rundirs_open_from(&second, r->run, &r->job, true, NULL, &e), ERR_CONFLICT);
     assert_non_null(strstr(e.text, "Slurm job 77 (start 1) on node n1"));
     assert_false(lease_is_claimed(r->run, &first.me));
     pid_t pid = fork();
@@ -328,7 +328,7 @@ static void a_second_start_of_a_slurm_job_is_fenced(void **state)
         setenv("SLURM_RESTART_COUNT", "2", 1);
         close(first.supervisor_fd);
         close(first.lock_fd);
-        _exit(rundirs_open(&second, r->run, &r->job, true, &e) == 0 ? 0 : 1);
+        _exit(rundirs_open_from(&second, r->run, &r->job, true, NULL, &e) == 0 ? 0 : 1);
     }
     for (int i = 0; i < 600 && !lease_is_claimed(r->run, &first.me); i++)
         nanosleep(&(struct timespec){0, 50000000}, NULL);

@@ -92,7 +92,7 @@ def _library() -> Any:
     fallible: dict[str, list[Any]] = {
         "write": [c.c_char_p, c.POINTER(_Config)], "adopt": [c.c_char_p, c.c_char_p, c.c_uint64],
         "write_share": [c.c_char_p, c.POINTER(_Config), c.POINTER(_Share)],
-        "withdraw": [c.c_char_p], "prune": [c.c_char_p, c.c_uint32],
+        "prune": [c.c_char_p, c.c_uint32],
         "open": [c.c_char_p, c.POINTER(c.c_void_p)], "verify": [c.c_void_p, c.c_bool],
         "open_any": [c.c_char_p, c.POINTER(c.c_void_p)],
         "read": [c.c_void_p, c.c_uint32, c.c_uint64, c.c_uint64, c.c_void_p],
@@ -248,11 +248,6 @@ def _remove_other_parts(folder: Folder) -> None:
     for path in Path(folder).glob("part-*"):
         if path.name not in wanted:
             path.unlink(missing_ok=True)
-
-
-def withdraw(folder: Folder) -> None:
-    """Makes the folder no checkpoint, so that another can be written there."""
-    _call("withdraw", os.fsencode(folder))
 
 
 def prune(site_folder: Folder, keep: int) -> None:

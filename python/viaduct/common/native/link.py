@@ -8,7 +8,6 @@ from __future__ import annotations
 import ctypes as c
 import functools
 import json
-import mmap
 import os
 import threading
 import time
@@ -164,7 +163,6 @@ class Link:
         self.public_sites = 0       # as viaduct_link_server takes them
         self.stopped = False        # a call has raised Stopped
         self.before_free: list[Callable[[], None]] = []     # leave() calls them, to unpin boxes
-        self._elements = [elements for _, elements, _ in tensors]
         declared = (_Tensor * len(tensors))(*(_Tensor(name.encode(), elements, exact)
                                               for name, elements, exact in tensors))
         place = _Place()
@@ -233,16 +231,6 @@ class Link:
         size_bytes = c.c_uint64()
         address = self._of_tensor(self._lib.viaduct_link_codebox, tensor, size_bytes)
         return Span(address, size_bytes.value)
-
-    def pages(self, box: str, tensors: range) -> Span:
-        """Returns the whole pages of "outbox", "inbox" or "codebox" that hold these own tensors."""
-        if not tensors:
-            return Span(0, 0)
-        first, last = (self.codebox(tensor) if box == "codebox"
-                       else Span(getattr(self, box)(tensor), 4 * self._elements[tensor])
-                       for tensor in (tensors[0], tensors[-1]))
-        begin, end = first.address - first.address % mmap.PAGESIZE, last.address + last.size_bytes
-        return Span(begin, end + -end % mmap.PAGESIZE - begin if end > first.address else 0)
 
     def received(self, tensor: int) -> int:
         """Returns how many leading elements of an own tensor the version in the inbox has."""
