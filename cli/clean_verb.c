@@ -9,10 +9,11 @@
 #include "base/console.h"
 #include "base/security/access.h"
 #include "base/security/audit.h"
+#include "base/size_text.h"
+#include "base/trees.h"
 #include "ckpt/ckpt.h"
 #include "cli/clean.h"
 #include "cli/cli.h"
-#include "cli/trees.h"
 #include "net/msg.h"
 #include "run/run.h"
 
@@ -61,7 +62,7 @@ static void print_plan(enum clean_kind kind, const struct clean_plan *p, uint64_
 {
     if (p->paths.count)
         printf("%s: %s %s\n", kind_words[kind], is_removed ? "freed" : "would free",
-               tree_size_text(bytes, (char[32]){0}));
+               SIZE_TEXT(bytes));
     else
         printf("%s: nothing to remove\n", kind_words[kind]);
     print_lines(stdout, "  ", &p->paths);
@@ -110,7 +111,7 @@ static int remove_copy(const struct clean_subject *s, const char *copy, struct e
                    (int)(strrchr(copy, '/') - copy), copy, id);
     if (rename(copy, doomed) < 0)
         return errno == ENOENT ? 0 : err_errno(err, errno, "cannot remove %s", copy);
-    return tree_remove(doomed, s->folder, err);
+    return tree_remove_checked(doomed, s->folder, err);
 }
 
 static void remove_empty_folders(const struct clean_subject *s, enum clean_kind kind,
@@ -162,7 +163,7 @@ static int carry_out(const struct clean_subject *s, enum clean_kind kind, struct
     }
     for (unsigned i = 0; i < p->paths.count; i++)
         TRY(kind == CLEAN_COPIES ? remove_copy(s, p->paths.text[i], err)
-                                 : tree_remove(p->paths.text[i], s->folder, err));
+                                 : tree_remove_checked(p->paths.text[i], s->folder, err));
     remove_empty_folders(s, kind, p);
     (args_value(a, "--json") ? print_json : print_plan)(kind, p, bytes, true);
     return 0;

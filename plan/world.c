@@ -1,17 +1,18 @@
 /* The step of an unchanged program on GPUs, from the size of its model and its time alone.
  *
- * This repeats program_step_s() of bench/gpu_estimate.py, with the costs that it has printed.
- * tests/world/test_plan.py compares the two. Nothing here was measured on a GPU. */
+ * The costs are those that `bench/gpu_estimate.py --parallel torchrun` has counted, each in one
+ * run on a Xeon with 2 GHz. Nothing here was measured on a GPU. */
 #include <math.h>
 
 #include "base/base.h"
+#include "base/size_text.h"
 #include "plan/plan_private.h"
 
 #define LINK_RATIO 1.1    /* an exchange's time over what the link needs for its bytes */
 #define COUNTED_RANKS 8.0 /* of each of the benchmark's two sites */
 #define COUNTED_SERVERS 16.0
 
-/* As `Costs` of the benchmark, and the table in bench/README.md. */
+/* As `Costs` of the benchmark. */
 struct costs {
     double link_bytes, step_s, round_s, rank_s, server_s, gpu_s, ahead_bytes;
 };
@@ -112,7 +113,7 @@ void plan_world_print(const struct run_plan *p, FILE *out)
     fprintf(out, "  step: an estimated %.3f s with %s, against %g s alone\n", w.step_ms / 1e3,
             p->world.shard > 1 ? "FSDP2 inside each site" : "DDP", p->probe.lane_ms / 1e3);
     fprintf(out, "  exchange: %s each way in %.2f s; its slowest stage is %s\n",
-            BYTES_TEXT((uint64_t)link_bytes(p, w.encoding)), w.exchange_ms / 1e3, w.slowest);
+            SIZE_TEXT(link_bytes(p, w.encoding)), w.exchange_ms / 1e3, w.slowest);
 }
 
 void plan_world_json(const struct run_plan *p, FILE *out)
