@@ -124,3 +124,8 @@ int hex_read(const char *hex, uint8_t *out, size_t n)
     }
     return 0;
 }
+
+size_t base64_of(const void *p, size_t n, char *out)
+{
+    return (size_t)EVP_EncodeBlock((unsigned char *)out, p, (int)n);
+}

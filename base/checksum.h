@@ -30,5 +30,7 @@ void sha256_of(const void *p, size_t n, uint8_t out[SHA256_BYTES]);
 void hex_of(const uint8_t *p, size_t n, char *out); /* out: 2n+1 chars */
 /* 0, or -1 unless exactly 2n hex digits */
 int hex_read(const char *hex, uint8_t *out, size_t n);
+/* Writes n bytes as one line of Base64, and returns its length. out: (n + 2) / 3 * 4 + 1 chars */
+size_t base64_of(const void *p, size_t n, char *out);
 
 #endif

@@ -146,20 +146,6 @@ bool proxy_serves(const char *host_port)
 }
 
 /* ---- the dialogue ---- */
-static size_t put_base64(const uint8_t *bytes, size_t size, char *out)
-{
-    static const char alphabet[] = LETTERS DIGITS "+/";
-    size_t n = 0;
-    for (size_t i = 0; i < size; i += 3) {
-        uint32_t group = 0;
-        for (size_t k = 0; k < 3; k++)
-            group = group << 8 | (i + k < size ? bytes[i + k] : 0U);
-        for (size_t k = 0; k < 4; k++)
-            out[n++] = (char)(i + k <= size ? alphabet[group >> (18 - 6 * k) & 63] : '=');
-    }
-    return n;
-}
-
 size_t proxy_request(const struct proxy *p, const char *host, const char *port,
                      char out[PROXY_REQUEST_BYTES])
 {
@@ -171,7 +157,7 @@ size_t proxy_request(const struct proxy *p, const char *host, const char *port,
     size_t n =
         (size_t)snprintf(out, PROXY_REQUEST_BYTES, "CONNECT %s HTTP/1.1\r\nHost: %s\r\n%s", target,
                          target, p->credentials_size ? "Proxy-Authorization: Basic " : "");
-    n += put_base64((const uint8_t *)p->credentials, p->credentials_size, out + n);
+    n += base64_of(p->credentials, p->credentials_size, out + n);
     return n + (size_t)snprintf(out + n, PROXY_REQUEST_BYTES - n, "%s\r\n",
                                 p->credentials_size ? "\r\n" : "");
 }
