@@ -14,6 +14,7 @@
 #include "base/utf8.h"
 
 #define MESSAGE_BYTES 1024
+#define ESCAPE_BYTES 6 /* the most that one byte takes in JSON */
 #define FEW_MS 10000
 
 static const char *const level_name[] = {"error", "warn", "info", "debug", "trace"};
@@ -215,7 +216,7 @@ void log_at(struct log *l, enum log_level level, const char *fmt, ...)
 {
     if (!l || (level > l->stderr_level && (!l->file || level > l->file_level)))
         return;
-    char text[2 * MESSAGE_BYTES], quoted[2100], stamp[32];
+    char text[2 * MESSAGE_BYTES], quoted[MESSAGE_BYTES * ESCAPE_BYTES], stamp[32];
     va_list ap;
     va_start(ap, fmt);
     vsnprintf(text, sizeof text, fmt, ap);

@@ -5,6 +5,7 @@
 #include <cmocka.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <jansson.h>
 #include <math.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -305,6 +306,23 @@ static void test_json_quote(void **state)
     assert_string_equal(out, "\"\xc3\xa9???\"");
 }
 
+static void test_a_log_line_full_of_escapes_is_json(void **state)
+{
+    (void)state;
+    char tabs[2000] = "", *text;
+    size_t size;
+    struct log log;
+    memset(tabs, '\t', sizeof tabs - 1);
+    assert_int_equal(log_open(&log, NULL, "test", "job"), 0);
+    log.file = open_memstream(&text, &size);
+    log_info(&log, "%s", tabs);
+    log_close(&log);
+    json_t *line = json_loadb(text, size, 0, NULL);
+    assert_int_equal(json_string_length(json_object_get(line, "message")), 1023);
+    json_decref(line);
+    free(text);
+}
+
 /* What a terminal shows of a text that somebody else wrote. */
 static void assert_shown(const char *wanted, const char *format, ...)
     __attribute__((format(printf, 2, 3)));
@@ -454,6 +472,7 @@ int main(void)
         cmocka_unit_test(test_protobuf),
         cmocka_unit_test(test_files),
         cmocka_unit_test(test_json_quote),
+        cmocka_unit_test(test_a_log_line_full_of_escapes_is_json),
         cmocka_unit_test(test_text_plain),
         cmocka_unit_test(test_only_literals_break_lines),
         cmocka_unit_test(test_texts_are_cut_between_words),
