@@ -1,5 +1,5 @@
-/* base: what every other folder stands on; libc, pthread, xxhash, PCRE2 and libcrypto only.
- * This is the umbrella header; each part stands alone in its own header. */
+/* base: what every other folder stands on; libc, pthread, xxhash, PCRE2, libunistring and
+ * libcrypto only. This is the umbrella header; each part stands alone in its own header. */
 #ifndef VIADUCT_BASE_BASE_H
 #define VIADUCT_BASE_BASE_H
 

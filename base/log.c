@@ -29,31 +29,14 @@ void time_text(char *out)
     snprintf(out + n, 8, ".%03ldZ", now.tv_nsec / 1000000 % 1000);
 }
 
-unsigned utf8_length(const unsigned char *p)
-{
-    unsigned n = p[0] < 0x80                    ? 1
-                 : p[0] >= 0xc2 && p[0] <= 0xdf ? 2
-                 : (p[0] & 0xf0) == 0xe0        ? 3
-                 : p[0] >= 0xf0 && p[0] <= 0xf4 ? 4
-                                                : 0;
-    for (unsigned i = 1; i < n; i++)
-        if ((p[i] & 0xc0) != 0x80)
-            return 0;
-    bool overlong = (p[0] == 0xe0 && p[1] < 0xa0) || (p[0] == 0xf0 && p[1] < 0x90);
-    /* surrogates; beyond the last code point */
-    bool outside = (p[0] == 0xed && p[1] > 0x9f) || (p[0] == 0xf4 && p[1] > 0x8f);
-    return overlong || outside ? 0 : n;
-}
-
-/* Whether the character of `bytes` bytes at p acts on the text around it. The joiners U+200C and
- * U+200D do not count, because Persian, Indic scripts and emoji need them. */
-static bool is_control(const unsigned char *p, unsigned bytes)
+/* Whether the character acts on the text around it. The joiners U+200C and U+200D do not count,
+ * because Persian, Indic scripts and emoji need them. */
+static bool is_control(uint32_t code)
 {
     static const struct {
         uint32_t first, last;
     } controls[] = {{0x00, 0x08},     {0x0a, 0x1f},     {0x7f, 0x9f},    {0x061c, 0x061c},
                     {0x200e, 0x200f}, {0x2028, 0x202e}, {0x2066, 0x2069}};
-    const uint32_t code = utf8_code(p, bytes);
     for (unsigned i = 0; i < ARRAY_LEN(controls) && code >= controls[i].first; i++)
         if (code <= controls[i].last)
             return true;
@@ -63,8 +46,9 @@ static bool is_control(const unsigned char *p, unsigned bytes)
 char *text_plain(char *s)
 {
     for (unsigned char *p = (unsigned char *)s; *p;) {
-        const unsigned bytes = utf8_length(p), taken = MAX(bytes, 1U);
-        if (bytes == 0 || is_control(p, bytes))
+        uint32_t code = 0;
+        const unsigned bytes = utf8_read(p, &code), taken = MAX(bytes, 1U);
+        if (bytes == 0 || is_control(code))
             memset(p, '?', taken);
         p += taken;
     }

@@ -45,8 +45,6 @@ void log_warn_few(struct log *l, struct log_few *few, const char *fmt, ...)
 char *text_plain(char *s);
 /* Copies text. If it does not fit, the copy ends with a whole word and " ...". size >= 8. */
 void text_shorten(char *out, size_t size, const char *text);
-/* Bytes of the UTF-8 character at p, 0 when it is none. */
-unsigned utf8_length(const unsigned char *p);
 /* Appends s as a JSON string with quotes; returns bytes needed, as snprintf. Broken UTF-8 becomes
  * '?'. */
 int json_quote(char *out, size_t size, const char *s);

@@ -20,7 +20,7 @@ static size_t release(struct plain_filter *f, char *out)
     if (!given[0])
         shown[0] = '?';
     if (f->quotes && shown[0] != given[0] && utf8_length(character) == bytes)
-        return (size_t)snprintf(out, sizeof "\\u0000", "\\u%04x", utf8_code(character, bytes));
+        return (size_t)snprintf(out, sizeof "\\u0000", "\\u%04x", utf8_code(character));
     memcpy(out, shown, bytes);
     return bytes;
 }

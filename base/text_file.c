@@ -1,39 +1,18 @@
 #include "base/text_file.h"
 
+#include <byteswap.h>
 #include <stdlib.h>
 #include <string.h>
+#include <unistr.h>
 
 #include "base/base.h"
 
-static size_t put_utf8(uint8_t *out, uint32_t code)
-{
-    static const uint8_t first[] = {0, 0xc0, 0xe0, 0xf0};
-    size_t more = (size_t)(code >= 0x80) + (code >= 0x800) + (code >= 0x10000);
-    out[0] = (uint8_t)(first[more] | code >> (6 * more));
-    for (size_t i = 1; i <= more; i++)
-        out[i] = (uint8_t)(0x80 | (code >> (6 * (more - i)) & 0x3f));
-    return more + 1;
-}
+enum { MARK = 0xfeff, SWAPPED_MARK = 0xfffe };
 
-static uint32_t unit_at(const uint8_t *text, size_t at)
+static void swap_bytes(uint16_t *units, size_t count)
 {
-    size_t high = text[0] == 0xff;
-    return (uint32_t)text[at + high] << 8 | text[at + 1 - high];
-}
-
-static bool from_utf16(const uint8_t *in, size_t size, uint8_t *out, size_t *out_size)
-{
-    for (size_t at = 2; at < size; at += 2) {
-        uint32_t code = unit_at(in, at), next = at + 2 < size ? unit_at(in, at + 2) : 0;
-        if ((code & 0xfc00) == 0xd800 && (next & 0xfc00) == 0xdc00) {
-            code = 0x10000 + ((code & 0x3ff) << 10 | (next & 0x3ff));
-            at += 2;
-        } else if (code == 0 || (code & 0xf800) == 0xd800) {
-            return false;
-        }
-        *out_size += put_utf8(out + *out_size, code);
-    }
-    return true;
+    for (size_t i = 0; i < count; i++)
+        units[i] = bswap_16(units[i]);
 }
 
 bool text_file_decode(void **text, size_t *size)
@@ -45,12 +24,18 @@ bool text_file_decode(void **text, size_t *size)
         explicit_bzero(in + *size, 3);
         return true;
     }
-    if (*size < 2 || *size % 2 || unit_at(in, 0) != 0xfeff)
+    uint16_t *units = *text;
+    const size_t count = *size / 2;
+    if (*size % 2 || !count || (units[0] != MARK && units[0] != SWAPPED_MARK))
         return false;
-    size_t out_size = 0;
-    uint8_t *out = calloc(*size / 2, 3);
+    /* With room for any result, the library leaves no copy of a secret in memory of its own. */
+    size_t out_size = 3 * count;
+    uint8_t *out = calloc(out_size, 1);
     CHECK(out != NULL);
-    if (!from_utf16(in, *size, out, &out_size)) {
+    const size_t swapped = units[0] == SWAPPED_MARK ? count : 0;
+    swap_bytes(units, swapped);
+    if (u16_chr(units, count, 0) || !u16_to_u8(units + 1, count - 1, out, &out_size)) {
+        swap_bytes(units, swapped);
         explicit_bzero(out, out_size);
         free(out);
         return false;

@@ -2,21 +2,16 @@
 
 #include <string.h>
 
-#include "base/log.h"
+#include "base/utf8.h"
 
 static const char ascii[] = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789_./-";
-
-static bool is_control_or_break(const unsigned char *p)
-{
-    return (p[0] == 0xc2 && p[1] < 0xa0) ||
-           (p[0] == 0xe2 && p[1] == 0x80 && (p[2] == 0xa8 || p[2] == 0xa9));
-}
 
 bool value_name_is_sound(const char *name)
 {
     for (const char *p = name; *(p += strspn(p, ascii));) {
-        const unsigned bytes = utf8_length((const unsigned char *)p);
-        if (bytes < 2 || is_control_or_break((const unsigned char *)p))
+        uint32_t code = 0;
+        const unsigned bytes = utf8_read((const unsigned char *)p, &code);
+        if (bytes < 2 || code < 0xa0 || code == 0x2028 || code == 0x2029) /* a control or break */
             return false;
         p += bytes;
     }

@@ -7,6 +7,7 @@
 
 #include "base/base.h"
 #include "base/pace.h"
+#include "base/utf8.h"
 #include "client/declare.h"
 #include "collectives/collectives.h"
 
@@ -67,10 +68,9 @@ static int describe(const struct viaduct_tensor *from, uint32_t index, struct te
         return err_set(err, ERR_USAGE,
                        "the name of tensor %u has %zu bytes; at most %zu are allowed: %.100s...",
                        index, length, sizeof t->name - 1, from->name);
-    for (const unsigned char *p = (const unsigned char *)from->name; *p; p += utf8_length(p))
-        if (utf8_length(p) == 0) /* checkpoints have names as JSON */
-            return err_set(err, ERR_USAGE,
-                           "the name of tensor %u (the first is 0) is not valid UTF-8", index);
+    if (!utf8_is_valid(from->name)) /* checkpoints have names as JSON */
+        return err_set(err, ERR_USAGE, "the name of tensor %u (the first is 0) is not valid UTF-8",
+                       index);
     bool state = from->flags & VIADUCT_STATE, delta = from->flags & VIADUCT_DELTA,
          frozen = from->flags & VIADUCT_FROZEN, spare = false;
     for (unsigned i = 0; i < ARRAY_LEN(from->reserved); i++)

@@ -7,6 +7,7 @@
 #include <time.h>
 
 #include "base/security/secrets.h"
+#include "base/utf8.h"
 #include "client/membership_private.h"
 #include "launch/launch.h"
 

@@ -4,6 +4,7 @@
 
 #include "base/security/patterns.h"
 #include "base/security/audit.h"
+#include "base/utf8.h"
 #include "coordinator/shell.h"
 #include "coordinator/shell_versions.h"
 #include "report/report.h"

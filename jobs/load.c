@@ -14,6 +14,7 @@
 #include "base/base.h"
 #include "base/shell.h"
 #include "base/text_file.h"
+#include "base/utf8.h"
 #include "jobs/check.h"
 #include "jobs/keys.h"
 #include "jobs/tree.h"
@@ -24,14 +25,6 @@
 #define LINE_BEFORE 100u /* of them before the problem */
 
 /* ---- variables ---- */
-static bool is_utf8(const char *s)
-{
-    for (unsigned n; *s; s += n)
-        if (!(n = utf8_length((const unsigned char *)s)))
-            return false;
-    return true;
-}
-
 /* Paths may be longer than job_text holds. */
 static const char *join_text(struct job *job, const char *before, const char *between,
                              const char *after)
@@ -49,7 +42,7 @@ static const char *take_home(struct job *job, struct tree *t, const char *path)
     const char *home, *below = path_below_home(t->text, &home);
     if (!below)
         return "";
-    if (home && is_utf8(home)) {
+    if (home && utf8_is_valid(home)) {
         t->text = below;
         return home;
     }
@@ -155,7 +148,7 @@ static void expand_variables(struct job *job, struct expansion *e, struct tree *
                     name, name, name);
                 return;
             }
-            if (value && !is_utf8(value)) {
+            if (value && !utf8_is_valid(value)) {
                 problem_at(job, t, path, NULL,
                            "the value of %s is not valid UTF-8; use another path, for example a "
                            "symbolic link",
@@ -189,7 +182,7 @@ static void complete_path(struct job *job, struct tree *t, const char *path)
     const char *slash = t->line ? strrchr(t->file, '/') : NULL;
     if (!key || key->type != KEY_PATH || !scalar_is_text(t) || tree_is_null(t) ||
         strchr("/~", *t->text) || strstr(t->text, "${") || path_is_url(t->text) ||
-        !getcwd(here, sizeof here) || !is_utf8(here))
+        !getcwd(here, sizeof here) || !utf8_is_valid(here))
         return;
     const char *below = strncmp(t->text, "./", 2) == 0 ? t->text + 2 : t->text;
     t->relative = below;

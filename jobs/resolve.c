@@ -7,6 +7,7 @@
 
 #include "base/base.h"
 #include "base/security/patterns.h"
+#include "base/utf8.h"
 #include "jobs/check.h"
 #include "jobs/keys.h"
 
@@ -38,10 +39,7 @@ static void add(struct text *t, const char *fmt, ...)
  * point, or 0. */
 static unsigned yaml_forbids(const unsigned char *p)
 {
-    unsigned n = utf8_length(p);
-    unsigned code = n == 2   ? (p[0] & 0x1fu) << 6 | (p[1] & 0x3fu)
-                    : n == 3 ? (p[0] & 0x0fu) << 12 | (p[1] & 0x3fu) << 6 | (p[2] & 0x3fu)
-                             : 0;
+    unsigned code = utf8_code(p);
     return (code >= 0x80 && code < 0xa0) || code == 0x2028 || code == 0x2029 || code == 0xfeff ||
                    code == 0xfffe || code == 0xffff
                ? code

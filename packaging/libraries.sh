@@ -12,6 +12,7 @@ sqlite3|sqlite3.h|sqlite3|libsqlite3-dev|sqlite-devel
 jansson|jansson.h|jansson|libjansson-dev|jansson-devel
 libxxhash|xxhash.h|xxhash|libxxhash-dev|xxhash-devel
 libpcre2-8|pcre2posix.h|pcre2-8|libpcre2-dev|pcre2-devel
+libunistring|unistr.h|unistring|libunistring-dev|libunistring-devel
 yaml-0.1|yaml.h|yaml|libyaml-dev|libyaml-devel
 hdf5-serial hdf5|hdf5.h|hdf5|libhdf5-dev|hdf5-devel
 hwloc|hwloc.h|hwloc|libhwloc-dev|hwloc-devel

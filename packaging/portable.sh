@@ -6,7 +6,7 @@ out=build/portable
 
 # Open MPI and rdma-core give only headers: the host's libraries are used.
 use_conda "$out/conda" gcc=16 openssl=3 libuv libsqlite jansson xxhash yaml 'hdf5=1.14=nompi*' \
-    libhwloc pcre2 zlib cmocka openmpi=4.1 rdma-core
+    libhwloc pcre2 libunistring zlib cmocka openmpi=4.1 rdma-core
 packaging/copy_sources.sh "$out/source"
 rm -f "$out"/viaduct*
 CFLAGS=-g0 BUNDLE_LIBS=$conda/lib AUDITWHEEL_PLAT=manylinux_2_28_$(uname -m) \

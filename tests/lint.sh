@@ -54,6 +54,7 @@ confined 'uv\.h' 2 libuv
 confined 'openssl/' 3 OpenSSL
 confined 'xxhash\.h' 1 xxHash
 confined 'pcre2\.h' 1 PCRE2
+confined 'unistr\.h' 2 libunistring
 confined 'jansson\.h' 10 jansson
 confined 'zlib\.h' 2 zlib
 confined 'nccl\.h' 1 NCCL

@@ -6,6 +6,7 @@
 #include <string.h>
 
 #include "base/base.h"
+#include "base/utf8.h"
 
 #define MATCH_STEPS_MAX 1000000 /* some patterns take exponential time */
 #define GAVE_UP "unchecked"

@@ -15,7 +15,7 @@ PORTABLE = ROOT / "build/portable"
 SYSROOT = "nonexistent/x86_64-conda-linux-gnu/sysroot"      # see packaging/conda.sh
 # RHEL 8's libraries, or the nearest that conda-forge has. The sysroot has Linux 4.18's headers.
 RHEL_8 = ("gcc=16 openssl=1.1.1 libuv=1.41 sqlite=3.26 jansson=2.14 xxhash pcre2 yaml=0.1.7 "
-          "'hdf5=1.10.5=nompi*' 'libhwloc<2.5' zlib cmocka rdma-core")
+          "'hdf5=1.10.5=nompi*' 'libhwloc<2.5' libunistring=0.9.9 zlib cmocka rdma-core")
 ENTER = """
     mount -t proc proc "$R/proc" && mount -t tmpfs tmpfs "$R/dev" && mkdir "$R/dev/shm" || exit
     for d in null zero urandom; do touch "$R/dev/$d" && mount --bind "/dev/$d" "$R/dev/$d"; done

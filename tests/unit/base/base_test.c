@@ -16,6 +16,7 @@
 
 #include "base/base.h"
 #include "base/plain.h"
+#include "base/text_file.h"
 
 static void test_err_chain(void **state)
 {
@@ -377,6 +378,31 @@ static void test_text_plain(void **state)
     }
 }
 
+static void test_utf16_is_decoded_or_left_whole(void **state)
+{
+    (void)state;
+    static const struct {
+        char in[12];
+        size_t size;
+        const char *out; /* NULL: it is not valid */
+    } cases[] = {{"\xff\xfex\0\xac\x20\x3d\xd8\x42\xde", 10, "x\xe2\x82\xac\xf0\x9f\x99\x82"},
+                 {"\xfe\xff\0x\x20\xac\xd8\x3d\xde\x42", 10, "x\xe2\x82\xac\xf0\x9f\x99\x82"},
+                 {"\xff\xfe", 2, ""},
+                 {"\xff\xfex", 3, NULL},
+                 {"\xfe\xff\0x\xd8\x3d", 6, NULL},
+                 {"\xfe\xff\xde\x42\0x", 6, NULL},
+                 {"\xff\xfe\0\0x\0\0\0", 8, NULL}};
+    for (unsigned i = 0; i < ARRAY_LEN(cases); i++) {
+        size_t size = cases[i].size;
+        void *text = memcpy(calloc(size + 1, 1), cases[i].in, size);
+        const char *out = cases[i].out;
+        assert_int_equal(text_file_decode(&text, &size), out != NULL);
+        assert_int_equal(size, out ? strlen(out) : cases[i].size);
+        assert_memory_equal(text, out ? out : cases[i].in, size + 1);
+        free(text);
+    }
+}
+
 static void test_numbers_are_short_and_read_back(void **state)
 {
     (void)state;
@@ -474,6 +500,7 @@ int main(void)
         cmocka_unit_test(test_json_quote),
         cmocka_unit_test(test_a_log_line_full_of_escapes_is_json),
         cmocka_unit_test(test_text_plain),
+        cmocka_unit_test(test_utf16_is_decoded_or_left_whole),
         cmocka_unit_test(test_only_literals_break_lines),
         cmocka_unit_test(test_texts_are_cut_between_words),
         cmocka_unit_test(test_numbers_are_short_and_read_back),
