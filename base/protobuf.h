@@ -1,7 +1,8 @@
 /* Protocol buffers on the wire, both ways, without a schema compiler: ONNX and TensorBoard need few
  * and stable fields. (Protocol Buffers encoding: varint, 64-bit, length-delimited, 32-bit.)
  * Messages are written inside out into growing buffers; the reader walks one message's fields over
- * bounded bytes and never allocates. */
+ * bounded bytes and never allocates. protobuf-c would add a code generator to each build, and its
+ * reader copies all weights before anything is checked. */
 #ifndef VIADUCT_BASE_PROTOBUF_H
 #define VIADUCT_BASE_PROTOBUF_H
 

@@ -1,5 +1,6 @@
 /* An HTTP proxy that opens tunnels with CONNECT: the variables that name it, the request, and the
- * decoder of its answer. No text from here, other than the request, contains the credentials. */
+ * decoder of its answer. No text from here, other than the request, contains the credentials.
+ * libcurl ignores ports in no_proxy, and cannot tell before it dials which way it would take. */
 #ifndef VIADUCT_BASE_PROXY_H
 #define VIADUCT_BASE_PROXY_H
 

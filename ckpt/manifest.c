@@ -1,5 +1,7 @@
 /* The manifest as JSON: keys sorted, no time stamps, so that every site encodes the same bytes.
- * Those of own-loop runs differ between sites, because each rank has state of its own. */
+ * Those of own-loop runs differ between sites, because each rank has state of its own.
+ * Publishing compares these bytes with stored ones. jansson only reads them, because it writes
+ * tabs, other control characters and some real numbers differently. */
 #include "ckpt/ckpt.h"
 
 #include <inttypes.h>

@@ -1,6 +1,6 @@
 /* A small HTTP server for pages that show something: GET only, one request a connection, all of it
  * within 5 s. Plain on loopback addresses and nowhere else; over TLS the caller's certificate must
- * be a viewer's of this run.
+ * be a viewer's of this run. libevent 2.1 limits neither the callers nor the time of a whole call.
  *
  *   accepted --TLS--> SHAKING --> READING --head whole or refused--> WRITING
  *            --plain-----------------^
