@@ -5,6 +5,7 @@
 #include <cmocka.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <jansson.h>
 #include <math.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -15,6 +16,7 @@
 
 #include "base/base.h"
 #include "base/plain.h"
+#include "base/text_file.h"
 
 static void test_err_chain(void **state)
 {
@@ -305,6 +307,23 @@ static void test_json_quote(void **state)
     assert_string_equal(out, "\"\xc3\xa9???\"");
 }
 
+static void test_a_log_line_full_of_escapes_is_json(void **state)
+{
+    (void)state;
+    char tabs[2000] = "", *text;
+    size_t size;
+    struct log log;
+    memset(tabs, '\t', sizeof tabs - 1);
+    assert_int_equal(log_open(&log, NULL, "test", "job"), 0);
+    log.file = open_memstream(&text, &size);
+    log_info(&log, "%s", tabs);
+    log_close(&log);
+    json_t *line = json_loadb(text, size, 0, NULL);
+    assert_int_equal(json_string_length(json_object_get(line, "message")), 1023);
+    json_decref(line);
+    free(text);
+}
+
 /* What a terminal shows of a text that somebody else wrote. */
 static void assert_shown(const char *wanted, const char *format, ...)
     __attribute__((format(printf, 2, 3)));
@@ -356,6 +375,31 @@ static void test_text_plain(void **state)
         char text[32];
         snprintf(text, sizeof text, "%s", cases[i].in);
         assert_string_equal(text_plain(text), cases[i].out);
+    }
+}
+
+static void test_utf16_is_decoded_or_left_whole(void **state)
+{
+    (void)state;
+    static const struct {
+        char in[12];
+        size_t size;
+        const char *out; /* NULL: it is not valid */
+    } cases[] = {{"\xff\xfex\0\xac\x20\x3d\xd8\x42\xde", 10, "x\xe2\x82\xac\xf0\x9f\x99\x82"},
+                 {"\xfe\xff\0x\x20\xac\xd8\x3d\xde\x42", 10, "x\xe2\x82\xac\xf0\x9f\x99\x82"},
+                 {"\xff\xfe", 2, ""},
+                 {"\xff\xfex", 3, NULL},
+                 {"\xfe\xff\0x\xd8\x3d", 6, NULL},
+                 {"\xfe\xff\xde\x42\0x", 6, NULL},
+                 {"\xff\xfe\0\0x\0\0\0", 8, NULL}};
+    for (unsigned i = 0; i < ARRAY_LEN(cases); i++) {
+        size_t size = cases[i].size;
+        void *text = memcpy(calloc(size + 1, 1), cases[i].in, size);
+        const char *out = cases[i].out;
+        assert_int_equal(text_file_decode(&text, &size), out != NULL);
+        assert_int_equal(size, out ? strlen(out) : cases[i].size);
+        assert_memory_equal(text, out ? out : cases[i].in, size + 1);
+        free(text);
     }
 }
 
@@ -454,7 +498,9 @@ int main(void)
         cmocka_unit_test(test_protobuf),
         cmocka_unit_test(test_files),
         cmocka_unit_test(test_json_quote),
+        cmocka_unit_test(test_a_log_line_full_of_escapes_is_json),
         cmocka_unit_test(test_text_plain),
+        cmocka_unit_test(test_utf16_is_decoded_or_left_whole),
         cmocka_unit_test(test_only_literals_break_lines),
         cmocka_unit_test(test_texts_are_cut_between_words),
         cmocka_unit_test(test_numbers_are_short_and_read_back),
