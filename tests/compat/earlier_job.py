@@ -90,7 +90,6 @@ else:
                 schedule.step()
         if kind in ("sgd", "steps") and (not in_steps or (index + 1) % EPOCH_STEPS == 0):
             schedule.step()
-        if kind == "sgd":
             optimizer.param_groups[0]["lr"] *= 0.7
         die_if_asked(f"after-epoch-{index}")
     run.leave(**{"module": model.base, "inputs": lambda batch: (batch["x"],)} if is_earlier else {})

@@ -66,9 +66,13 @@ def test_restarts_before_and_after_the_first_seal(workspace):
 
 
 @pytest.mark.full
-def test_a_loop_over_steps_at_the_end_of_an_epoch(workspace):
+def test_a_loop_over_steps_stops_at_the_end_of_an_epoch_and_goes_on_inside_one(workspace):
     store(LAST, workspace, "steps")
-    check_migration(workspace, "steps", 4)
+    result = TODAY.call("run", write_spec(workspace, "ported", "steps"), "--dir", "stopped",
+                        "--from", "old/ckpt/a/step-00000004", cwd=workspace, code=3)
+    assert "Loop over run.epochs(), which does" in " ".join(result.stderr.split())
+    assert not list(workspace.glob("stopped/ckpt/*/step-*"))
+    check_migration(workspace, "steps", 3)
 
 
 def test_encrypted_adamw_with_an_average_and_a_scaler_inside_an_epoch(workspace):

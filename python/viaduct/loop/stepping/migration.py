@@ -17,7 +17,6 @@ from ..checkpoint import earlier_schedules
 from ..checkpoint.earlier_format import Checkpoint
 from ..data.loader import Loader
 from ..position import EPOCHS, Position
-from . import schedulers
 from .loader_set import LoaderSet
 from .resume import Start
 
@@ -35,12 +34,14 @@ class Migration(Start):
         self._position, self._loaders, self._outer = position, loaders, outer
         with contextlib.closing(Checkpoint(folder)) as saved:
             self.step, self.epoch, self._fraction = saved.step, saved.epoch, saved.fraction
+        # A checkpoint at the end of an epoch came before the code behind the inner loop.
+        self._lacks_epoch_end = self.epoch > 0 and not self._fraction
         self._is_loaded = False
         position.begin_first_loop_at(step=self.step, epoch=self.epoch)
 
     def expect_epochs(self, count: int) -> None:
-        """A checkpoint at the end of an epoch came before the code behind the inner loop."""
-        if not self._fraction and 0 < self.epoch <= count:
+        """Lets the loop begin with the trained epoch, if the checkpoint lacks its end."""
+        if self._lacks_epoch_end and self.epoch <= count:
             self._position.begin_first_loop_at(step=self.step, epoch=self.epoch - 1)
 
     @property
@@ -51,6 +52,13 @@ class Migration(Start):
     def loop_begins(self, count: int | None, at: int) -> None:
         if self._is_loaded:
             return
+        # In a loop over steps, nothing shows which code belongs to the end of an epoch.
+        if self._lacks_epoch_end and self._position.kind != EPOCHS:
+            raise ValueError(
+                f"--from: step {self.step} ends an epoch, and its checkpoint was written before "
+                "the script's code for that end, such as a scheduler's step. run.steps() cannot "
+                "repeat that code. Loop over run.epochs(), which does, or give --from a "
+                "checkpoint from inside an epoch. `viaduct ckpt ls` lists a run's checkpoints.")
         self._is_loaded = True
         inventory = Inventory(self._model, self._named)
         with contextlib.closing(Checkpoint(self._folder)) as saved:
@@ -64,14 +72,6 @@ class Migration(Start):
         if self._position.kind == EPOCHS:
             for loader in self._loaders:
                 loader.begin_at(self.epoch, {})
-        elif not self._fraction:
-            self._end_epoch_of_schedules()
-
-    def _end_epoch_of_schedules(self) -> None:
-        """Steps each scheduler that counts epochs. A loop over steps has no epoch to repeat."""
-        for each in schedulers.find(self._named.values()):
-            if each.made == self.epoch - 1:
-                each.step_to(self.epoch)
 
     def arrive(self) -> None:
         if not self._is_loaded:
