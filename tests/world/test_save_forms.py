@@ -1,4 +1,5 @@
 """What the export takes from each form of a save. The saves come from the real libraries."""
+import argparse
 import copy
 import json
 import os
@@ -297,6 +298,10 @@ def write_file(path, value):
     ("meta.json", {"best_threshold": 0.25, "f1": 0.5}, {"meta.best_threshold": 0.25}),
     ("prep.json", {"time_mean": 0.5, "x_mean": 1.5, "reward_mean": 0.5, "seed": 1},
      {"prep.time_mean": 0.5, "prep.x_mean": 1.5}),
+    ("platt.json", {"temp": 1.5, "val_loss": 0.5, "f1": 0.5, "epoch": 3}, {"platt.temp": 1.5}),
+    ("full.pt", {"model": {"weight": torch.eye(2)}, "T": torch.tensor([1.5]), "best_acc": 0.5},
+     {"full.T": [1.5]}),
+    ("platt.json", {"input_offset": 1.5, "val_loss": 0.5, "epoch": 3}, None),
     ("platt.json", {"alpha": 0.5, "beta": 0.5}, None),
     ("platt.json", {"a": 0.5, "b": 0.5, "n": 1000, "classes": 10, "seed": 1}, None),
     ("platt.json", {"a": 0.5, "val_loss": 0.5}, None),
@@ -324,6 +329,22 @@ def test_a_file_with_floats_is_exported_or_ends_the_export(out, name, value, wan
     assert next(ways).files == [f"extras/{name}", "model.safetensors"]
     without = next(ways)
     assert (without.files, without.left_out) == (["model.safetensors"], [name])
+
+
+def test_an_ordinary_checkpoint_beside_the_weights_adds_nothing(out):
+    model = net()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+    model(torch.randn(8, 4)).sum().backward()
+    optimizer.step()
+    torch.save(model.state_dict(), out.path / "last.pt")
+    torch.save({"model": model.state_dict(), "optimizer": optimizer.state_dict(), "epoch": 3,
+                "best_acc1": torch.tensor(71.5), "loss": 0.5, "arch": "resnet18",
+                "args": argparse.Namespace(lr=0.1, label_smoothing=0.1, mixup=0.2),
+                "scheduler": torch.optim.lr_scheduler.StepLR(optimizer, 9).state_dict(),
+                "scaler": torch.amp.GradScaler("cpu").state_dict()}, out.path / "checkpoint.pt")
+    out.steps = {"checkpoint.pt": 4}
+    found = out.export(weights="last.pt")
+    assert (found.extras, found.left_out) == ({}, ["checkpoint.pt"])
 
 
 def test_the_state_and_the_records_of_a_training_raise_no_doubt(out):

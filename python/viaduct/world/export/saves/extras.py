@@ -108,13 +108,16 @@ def whole_names(found: Collection[Group]) -> dict[str, Tensor]:
             for key, each in {**group.tensors, **group.others, **group.numbers}.items()}
 
 
+def _is_record(name: str) -> bool:
+    return words.shows_report(name) or words.is_of_training(name) or words.is_numbered(name)
+
+
 def _is_report(named: Mapping[str, Tensor]) -> bool:
     """Returns whether a file tells of the training, and most of its numbers do so.
 
     A calibration may also note its seed or its loss.
     """
-    records = {name for name in named
-               if words.shows_report(name) or words.is_of_training(name) or words.is_numbered(name)}
+    records = set(filter(_is_record, named))
     unknown = [name for name, each in named.items() if name not in records and not each.shape
                and _is_unknown(name, each) and not words.is_statistic(name)]
     return any(map(words.shows_report, named)) and len(unknown) < len(records)
@@ -122,7 +125,10 @@ def _is_report(named: Mapping[str, Tensor]) -> bool:
 
 def of_file(stem: str, found: Collection[Group], own: Shapes,
             in_save: Collection[str] = ()) -> Extras:
-    """Of another file than the save. It gives only clear statistics, and none if it has a doubt.
+    """Of another file than the save. It gives nothing if it has a doubt.
+
+    It gives its clear statistics. A report or a further checkpoint is the training's own work, so
+    its unknown single numbers count as those of the save do. In any other file they are doubtful.
 
     in_save: the whole names of the save, which another checkpoint has too.
     """
@@ -134,14 +140,18 @@ def of_file(stem: str, found: Collection[Group], own: Shapes,
     measures = {name for name in named if words.shows_report(key := name[len(stem):])
                 or (is_report and words.is_numbered(key))}
     curves = {named[name].shape for name in measures}
-    kept, doubtful = {}, {}
+    kept: dict[str, Tensor] = {}
+    doubtful: dict[str, Tensor] = {}
     for name, each in named.items():
         if not words.is_statistic(name):
-            # A report excuses its numbers and curves, but nothing that a normalizer might have.
+            # A report excuses its records and curves, but nothing that a normalizer might have.
+            is_curve = each.shape in curves or not _fits(each, own)
             is_excused = is_report and _axes(each) <= 1 and (
-                not _axes(each) or each.shape in curves or not _fits(each, own))
+                (bool(each.shape) and is_curve) or (not _axes(each) and _is_record(name)))
             if _is_unknown(name, each) and not is_excused:
-                doubtful[name] = each
+                is_clear = is_report and not (
+                    _axes(each) or each.problem or words.may_be_samples(name[len(stem):]))
+                (kept if is_clear else doubtful)[name] = each
         elif is_named or (each.is_float and name not in measures):
             if _is_clear_statistic(name, each, own):
                 kept[name] = each
