@@ -10,7 +10,7 @@ import torch.distributed as dist
 import simgpu
 from viaduct.world.gradients import marks
 from viaduct.world.gradients.codec import rounding
-from viaduct.world.group.observers import OBSERVERS, Treatment
+from viaduct.world.group.observers import Order, Treatment, observe
 from viaduct.world.group.sums import sections, slices
 from viaduct.world.group.sums.nccl import Nccl
 from viaduct.world.group.transport.inside import Inside
@@ -164,7 +164,7 @@ def neighbours_check_their_calls():
 
 
 device = simgpu.start()
-OBSERVERS.append(marks.Marks())
+observe(Order.MARKS, marks.Marks())
 rank = dist.get_rank()
 here = 3 if rank < 3 else 1
 for case in (each_rank_brings_its_slice_to_the_host, a_site_of_cpus_gets_the_same_bits,

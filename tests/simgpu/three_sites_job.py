@@ -5,11 +5,11 @@ import torch.distributed as dist
 import simgpu
 from viaduct.world.gradients import marks
 from viaduct.world.gradients.codec import rounding
-from viaduct.world.group.observers import OBSERVERS, Treatment
+from viaduct.world.group.observers import Order, Treatment, observe
 from viaduct.world.group.sums import device_sum
 
 device = simgpu.start()
-OBSERVERS.append(marks.Marks())
+observe(Order.MARKS, marks.Marks())
 device_sum.STRETCH_PIECES = 2
 rank = dist.get_rank()
 for elements in 150_004, 600_004:      # a small call, and one in slices

@@ -11,6 +11,7 @@ from world.runs import World
 
 from viaduct.world.gradients import buffers
 from viaduct.world.gradients.codec import Rounding
+from viaduct.world.group import observers
 
 PROGRAMS = Path(__file__).parent / "slow_links"
 LOCAL = {"mode": "local", "every": 3, "growth": 0}
@@ -160,3 +161,12 @@ def test_large_buffers_are_compared_and_shared_in_bounded_groups(monkeypatch):
         site.share(tensors)
     assert all(map(torch.equal, first, second))
     assert sizes == [32, 48, 32] * 2 + [16, 48, 32] * 2
+
+
+def test_observers_are_asked_in_their_order_whichever_was_added_first(monkeypatch):
+    for name in "OBSERVERS", "_orders":
+        monkeypatch.setattr(observers, name, [])
+    added = {order: observers.Observer() for order in observers.Order}
+    for order in sorted(added, key=lambda each: each.name):
+        observers.observe(order, added[order])
+    assert list(added.values()) == observers.OBSERVERS

@@ -7,7 +7,7 @@ import torch
 import torch.distributed as dist
 
 from viaduct.world.group import groups
-from viaduct.world.group.observers import OBSERVERS, Observer
+from viaduct.world.group.observers import Observer, Order, observe
 
 SHORT = timedelta(seconds=0.2)
 
@@ -32,7 +32,7 @@ def await_timeout(is_right):
         time.sleep(0.01)
 
 
-OBSERVERS.append(folder := Folder())
+observe(Order.FOLDER, folder := Folder())
 dist.init_process_group("gloo")
 rank, store = dist.get_rank(), dist.distributed_c10d._get_default_store()
 folder.is_busy = True

@@ -6,7 +6,7 @@ import torch.distributed as dist
 from common import RANK, loss, net, sgd
 
 from viaduct.world import channel
-from viaduct.world.group.observers import OBSERVERS, Observer
+from viaduct.world.group.observers import Observer, Order, observe
 
 sizes = []
 
@@ -16,7 +16,7 @@ class Broadcasts(Observer):
         sizes.extend([size_bytes] * (call == "broadcast"))
 
 
-OBSERVERS.append(Broadcasts())
+observe(Order.METER, Broadcasts())
 module = net()
 module.register_buffer("mask", torch.ones(300, 300, dtype=torch.bool).tril().T)
 module.register_buffer("average", torch.zeros(20_000))

@@ -9,7 +9,7 @@ from torch import nn
 
 from viaduct.common.messages import place
 from viaduct.world import channel
-from viaduct.world.group.observers import OBSERVERS, Observer
+from viaduct.world.group.observers import Observer, Order, observe
 
 dist.init_process_group("gloo")
 PLACE = place.from_environment()
@@ -25,7 +25,7 @@ class Recorder(Observer):
         crossed.append((call, treatment and treatment.codec and treatment.codec.name))
 
 
-OBSERVERS.append(Recorder())
+observe(Order.METER, Recorder())
 
 
 def net():

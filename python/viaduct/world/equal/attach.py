@@ -20,7 +20,7 @@ from ...common.messages.mail import Mail
 from ...common.messages.place import Place
 from ...consistency import facts
 from .. import channel
-from ..group.observers import OBSERVERS
+from ..group.observers import Order, observe
 from ..version import imported
 from .exchange import Exchange, counterparts
 from .probes import Probe
@@ -63,7 +63,7 @@ def _compare_training(place: Place, mail: Mail) -> None:
 
     training = Training(give, settings.from_environment().local is not None)
     _trainings.append(training)
-    OBSERVERS.insert(0, training)   # an observer that treats a sum hides it from later ones
+    observe(Order.COMPARISON, training)
     os.register_at_fork(after_in_child=_trainings.clear)
     threading.Thread(target=carry, name="viaduct-equal", daemon=True).start()
     atexit.register(finish)

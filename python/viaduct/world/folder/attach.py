@@ -16,7 +16,7 @@ from ... import patches
 from ...common.messages.place import Place, from_environment
 from .. import channel
 from ..export import outlook
-from ..group.observers import OBSERVERS
+from ..group.observers import Order, observe
 from .discovery import elsewhere
 from .exchange.journal import Journal, home_of
 from .files import names, stored
@@ -268,7 +268,7 @@ def _recorder(place: Place, journal: Journal) -> Recorder:
 def order_calls(place: Place) -> None:
     """Lets the calls of a rank's child order the files. That process counts no steps."""
     if channel.VARIABLE in os.environ and (journal := _journal_of(place)):
-        OBSERVERS.append(Ordering(place, journal, is_rank=False))
+        observe(Order.FOLDER, Ordering(place, journal, is_rank=False))
 
 
 def attach(place: Place) -> None:
@@ -290,7 +290,7 @@ def attach(place: Place) -> None:
     if journal := _journal_of(place):
         _journals.append(journal)
         ordering = Ordering(place, journal)
-        OBSERVERS.append(ordering)
+        observe(Order.FOLDER, ordering)
         background, pid = Background(journal, place.rank, os.environ[channel.VARIABLE]), os.getpid()
         steps = Steps(lambda: Watcher(_journals[0], place.rank, _extras, background),
                       lambda: ordering.calls)

@@ -9,7 +9,7 @@ from typing import Callable
 from ...common import settings
 from ...common.messages.mail import Mail
 from ...common.messages.place import Place
-from ..group.observers import OBSERVERS
+from ..group.observers import Order, observe
 from .meter import Meter
 
 
@@ -21,14 +21,14 @@ def attach(place: Place, mail: Callable[[], Mail]) -> None:
     local = spec.local
     own = json.loads(os.environ["VIADUCT_LOOP"])["torchrun"]
     codec, meter = own["codec"], Meter(place)
-    OBSERVERS.append(meter)
+    observe(Order.METER, meter)
     atexit.register(meter.conclude)
     if local or codec != "none":
         from .models import Models
         from .slow_link import SlowLink
         from .uncovered import Uncovered
-        if codec != "none" and not place.rank:      # before the observers that treat sums
-            OBSERVERS.append(Uncovered("round" if local else "step"))
+        if codec != "none" and not place.rank:
+            observe(Order.UNCOVERED, Uncovered("round" if local else "step"))
         models = Models(place, mail(), spec, codec)
         SlowLink(models, meter)
         if local:

@@ -14,7 +14,7 @@ from torch.optim.optimizer import (
 from ... import patches
 from ...common.tensors.local_shards import local
 from .. import channel
-from ..group.observers import OBSERVERS
+from ..group.observers import Order, observe
 from ..group.timeouts import watchdog
 from .by_hand import ByHand
 from .ddp import DdpSums, Function
@@ -29,13 +29,15 @@ from .saves import Saves
 class SlowLink:
     def __init__(self, models: Models, meter: Meter) -> None:
         self._models, self._meter, self._pid = models, meter, os.getpid()
-        OBSERVERS.extend([Marks(), DdpSums(models)])
+        observe(Order.MARKS, Marks())
+        observe(Order.DDP_SUMS, DdpSums(models))
         FsdpSums(models)
         self._by_hand = ByHand(lambda: meter.summed_bytes, self._refuse_own_sums)
         register_optimizer_step_post_hook(torch.compiler.disable(self._check_step))
         atexit.register(self._end)
         if models.local:
-            OBSERVERS.extend([Saves(models), models.waits])
+            observe(Order.SAVES, Saves(models))
+            observe(Order.SITE_WAITS, models.waits)
             watchdog.repeat(models.waits.look)
             register_optimizer_step_pre_hook(torch.compiler.disable(models.before_step))
             register_optimizer_step_post_hook(torch.compiler.disable(models.after_step))

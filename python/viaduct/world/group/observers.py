@@ -1,6 +1,8 @@
 """Defines how other packages take part in the calls of groups that span sites."""
 from __future__ import annotations
 
+import bisect
+import enum
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Callable, NamedTuple, Protocol
 
@@ -126,4 +128,33 @@ class Observer:
         return False
 
 
-OBSERVERS: list[Observer] = []
+class Order(enum.IntEnum):
+    """Sets the order in which the observers are asked, whichever of them was added first.
+
+    The first treatment or route ends the asking. So an observer that only listens in treat() or
+    route() must come before those that choose there.
+    """
+
+    LENDING = enum.auto()       # listens in route()
+    COMPARISON = enum.auto()    # listens in treat()
+    FOLDER = enum.auto()
+    SURVEY = enum.auto()        # listens in treat()
+    METER = enum.auto()
+    UNCOVERED = enum.auto()     # listens in treat()
+    MARKS = enum.auto()         # chooses treatments
+    DDP_SUMS = enum.auto()      # chooses a treatment for a sum that has no mark
+    SAVES = enum.auto()
+    SITE_WAITS = enum.auto()
+    STEP_CALLS = enum.auto()    # listens in route()
+    KEEPER = enum.auto()        # chooses routes
+
+
+OBSERVERS: list[Observer] = []      # only observe() changes it
+_orders: list[Order] = []           # of each of them
+
+
+def observe(order: Order, observer: Observer) -> None:
+    """Adds an observer at its place in the order."""
+    at = bisect.bisect(_orders, order)
+    _orders.insert(at, order)
+    OBSERVERS.insert(at, observer)

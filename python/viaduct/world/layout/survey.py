@@ -22,7 +22,7 @@ from ...common.messages.mail import Mail, WorldLost
 from ...common.messages.place import Place
 from ...common.tensors import codecs
 from .. import channel
-from ..group.observers import OBSERVERS, Observer, Treatment
+from ..group.observers import Observer, Order, Treatment, observe
 from ..step_times import LinkClock
 from . import dimensions
 from .dimensions import Use
@@ -168,9 +168,9 @@ class Survey(Observer):
 
 
 def attach(place: Place, mail: Callable[[], Mail]) -> None:
-    """Starts the count at the first site. Call it before any observer that treats sums is added."""
+    """Starts the count at the first site."""
     if len(place.sites) > 1 and place.site == 0:
         survey = Survey(place, mail(), settings.from_environment().local)
-        OBSERVERS.append(survey)
+        observe(Order.SURVEY, survey)
         channel.AFTER_STEP.append(survey.after_step)
         atexit.register(survey.collect, LAST_WAIT_S)

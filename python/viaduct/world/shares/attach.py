@@ -7,7 +7,7 @@ from ...common import settings
 from ...common.messages.mail import Mail
 from ...common.messages.place import Place
 from .. import channel
-from ..group.observers import OBSERVERS
+from ..group.observers import Order, observe
 from . import lightning, trainer, wishes
 from .proposal import Proposal
 from .steps import Rank
@@ -35,7 +35,7 @@ def attach(place: Place, mail: Callable[[], Mail]) -> None:
             channel.AFTER_STEP.append(Proposal(place, mail).after_step)
         return
     rank = Rank(place, mail, wished, settings.from_environment().local is not None)
-    OBSERVERS.insert(0, rank.calls)     # ahead of any that chooses a route
+    observe(Order.LENDING, rank.calls)
     rank.used.install()
     trainer.install(rank)
     lightning.install(rank)

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 
 from ... import channel
-from ...group.observers import OBSERVERS, Observer, Route
+from ...group.observers import Observer, Order, Route, observe
 from ...group.timeouts.limits import local_steps
 from ..meter import IN_A_ROW
 from ..models import Models
@@ -97,6 +97,6 @@ class Keeper(Observer):
 def attach(models: Models, inside: Sequence[str], crossing: Sequence[str]) -> None:
     """inside, crossing: sync.between.keep_inside and keep_global."""
     if not models.place.rank:
-        OBSERVERS.append(calls := StepCalls(inside, crossing))
+        observe(Order.STEP_CALLS, calls := StepCalls(inside, crossing))
         channel.AFTER_STEP.append(calls.after_step)
-    OBSERVERS.append(Keeper(models, inside, crossing))
+    observe(Order.KEEPER, Keeper(models, inside, crossing))
