@@ -58,15 +58,15 @@ group_torch() {
 group_export() {
     need torch
     install --no-warn-conflicts onnx onnxscript onnxruntime aiohttp orjson pysimdjson \
-        prometheus-client
+        prometheus-client pyyaml
     install --no-deps torch-pruning
-    imports 'onnx, onnxscript, onnxruntime, aiohttp, orjson, simdjson, prometheus_client'
+    imports 'onnx, onnxscript, onnxruntime, aiohttp, orjson, simdjson, prometheus_client, yaml'
     imports torch_pruning
 }
 
 group_models() {
     need export
-    install --no-warn-conflicts safetensors 'tritonclient[grpc,http]' transformers psutil pyyaml \
+    install --no-warn-conflicts safetensors 'tritonclient[grpc,http]' transformers psutil \
         openai zstandard
     install --no-deps accelerate peft    # their dependencies include all of NVIDIA's libraries
     imports 'safetensors, tritonclient.grpc.model_config_pb2, openai'

@@ -1,4 +1,7 @@
 """The file of serve.labels is read as it was meant, or refused with the cause."""
+import os
+import venv
+
 import harness
 import pytest
 from serve_rig import Models, exported, train
@@ -74,6 +77,9 @@ def test_deploy_has_the_names_and_refuses_another_file(register, workspace):
     assert any("owl" in path.read_text() for path in workspace.glob("out/**/*.yaml"))
     other = (workspace / "names.txt").rename(workspace / "other.txt")
     assert "as in a table" in models(*words, f"serve.labels={other}", code=2).stderr
+    venv.create(workspace / "empty", symlinks=True)
+    assert "-m pip install PyYAML\n" in models(*words, code=4, env={
+        "PATH": f"{workspace}/empty/bin{os.pathsep}{os.defpath}"}).stderr
 
 
 def test_a_server_takes_what_an_earlier_release_has_stored():

@@ -178,6 +178,13 @@ def test_yaml_keeps_every_value():
     assert list(yaml.safe_load_all(dump(value, value))) == [value, value]
 
 
+def test_yaml_has_no_aliases_and_quotes_what_go_reads_as_no_text():
+    shared = ["y", "N", "1e3", "0o7", "-.5e1", "name"]
+    lines = '- "y"\n- "N"\n- "1e3"\n- "0o7"\n- "-.5e1"\n- name\n'
+    assert dump({"b": shared, "a": shared, "c": "é\nf\n"}) == (
+        f"b:\n{lines}a:\n{lines}c: |\n  é\n  f\n")
+
+
 def test_the_defaults_are_those_of_the_spec(root):
     rows = re.findall(r'\{"serve\.(\w+)", ([^}]*)\}', (root / "jobs/keys_serve.h").read_text())
     defaults = {key: str(value) for key, value in asdict(Settings()).items()}

@@ -35,15 +35,18 @@ def server_for(version: Version, settings: Settings) -> Server:
     return builtin if builtin and not settings.gpus and not find(own.program) else own
 
 
+def lacking(modules: Sequence[str]) -> list[str]:
+    """Returns a sentence on how to install the missing ones, or nothing if none is missing."""
+    packages = [servers.PIP_NAMES.get(name, name) for name in dict.fromkeys(modules)
+                if importlib.util.find_spec(name) is None]
+    command = f"{shlex.quote(sys.executable)} -m pip install {' '.join(packages)}"
+    return [f"this Python lacks {', '.join(packages)}; install: {command}"] if packages else []
+
+
 def require(version: Version, settings: Settings, proxy_packages: Sequence[str] = ()) -> Server:
     """Raises one error that names all that is missing."""
-    server, lacks = server_for(version, settings), []
-    packages = [servers.PIP_NAMES.get(name, name)
-                for name in dict.fromkeys([*proxy_packages, *server.packages])
-                if importlib.util.find_spec(name) is None]
-    if packages:
-        lacks.append(f"this Python lacks {', '.join(packages)}; install: "
-                     f"{shlex.quote(sys.executable)} -m pip install {' '.join(packages)}")
+    server = server_for(version, settings)
+    lacks = lacking([*proxy_packages, *server.packages])
     on_cpu = "add serve.gpus=0 for the built-in server"
     if not server.packages and not find(server.program):
         lacks.append(f"{server.program} is not on the PATH; {server.install}"

@@ -6,8 +6,8 @@ import sys
 from pathlib import Path
 
 from ..console import say
-from . import kubernetes, monitoring, servers
-from .errors import CONFLICT, USAGE, ServeError
+from . import choice, kubernetes, monitoring, servers
+from .errors import CONFLICT, NOT_FOUND, USAGE, ServeError
 from .labels import labels_of
 from .settings import Settings
 from .versions import Version, model_files, verify, without_hidden_samples
@@ -20,6 +20,8 @@ def _is_ours(path: Path) -> bool:
 
 
 def write(version: Version, settings: Settings, out: Path) -> None:
+    if lacks := choice.lacking(["yaml"]):
+        raise ServeError(lacks[0], NOT_FOUND)
     if version.opener and not (settings.key_secret and settings.age_image):
         raise ServeError(f"version {version.number} is encrypted; add serve.key_secret=NAME, the "
                          "Secret with its key, and serve.age_image=IMAGE, an image with a shell "

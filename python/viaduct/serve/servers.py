@@ -40,7 +40,7 @@ VLLM = Server("vLLM", "vllm", "pip install vllm, or add gguf to export.to for ll
 BY_FORMAT = {"onnx": TRITON, "gguf": LLAMA, "huggingface": VLLM, "compressed-tensors": VLLM}
 WEB_PACKAGES = ("aiohttp", "orjson", "prometheus_client")
 _SERVER_PACKAGES = (*WEB_PACKAGES, "simdjson", "numpy")
-PIP_NAMES = {"simdjson": "pysimdjson"}      # where they differ from those of the modules
+PIP_NAMES = {"simdjson": "pysimdjson", "yaml": "PyYAML"}    # where the module has another name
 BUILTIN = {"onnx": Server("ONNX Runtime", "ONNX Runtime",
                           packages=(*_SERVER_PACKAGES, "onnxruntime")),
            "huggingface": Server("transformers", "transformers",

@@ -1,41 +1,30 @@
 """Writes dicts and lists as YAML that reads well in a diff."""
 from __future__ import annotations
 
-import json
+import math
 import re
 from typing import Any
 
-_PLAIN = re.compile(r"[A-Za-z/][A-Za-z0-9_./-]*")
-_KEYWORDS = {"y", "n", "yes", "no", "on", "off", "true", "false", "null"}
+# PyYAML leaves `y` and `1e3` bare, which Kubernetes and Prometheus do not read as texts.
+_MAY_BE_BARE = re.compile(r"(?![yYnN]$)[A-Za-z/]")
 
 
-def _scalar(value: Any, indent: str) -> str:
-    if not isinstance(value, str):
-        return json.dumps(value)
-    if _PLAIN.fullmatch(value) and value.lower() not in _KEYWORDS:
-        return value
-    lines = value.split("\n")
-    if len(lines) > 2 and not lines.pop() and all(
-            line and line == line.strip() and line.isprintable() for line in lines):
-        return "|" + "".join(f"\n{indent}{line}" for line in lines)
-    return '"' + "".join(c if c.isprintable() and c not in '"\\' else f"\\{c}" if c in '"\\'
-                         else f"\\U{ord(c):08x}" for c in value) + '"'
-
-
-def _lines(value: dict[str, Any] | list[Any], indent: str) -> list[str]:
-    lines, deeper = [], indent + "  "
-    pairs = value.items() if isinstance(value, dict) else [(None, item) for item in value]
-    for key, item in pairs:
-        lead = indent + ("-" if key is None else f"{_scalar(key, deeper)}:")
-        if not isinstance(item, (dict, list)) or not item:
-            lines.append(f"{lead} {_scalar(item, deeper)}")
-        elif key is None:
-            first, *rest = _lines(item, deeper)
-            lines += [f"{lead} {first.lstrip()}", *rest]
-        else:
-            lines += [lead, *_lines(item, deeper)]
-    return lines
+def _text(dumper: Any, text: str) -> Any:
+    """Chooses the style of a text. Only double quotes keep every kind of line break."""
+    style: str | None = '"'
+    if text.replace("\n", "").isprintable():
+        style = "|" if "\n" in text else None if _MAY_BE_BARE.match(text) else style
+    return dumper.represent_scalar("tag:yaml.org,2002:str", text, style)
 
 
 def dump(*documents: dict[str, Any] | list[Any]) -> str:
-    return "---\n".join("\n".join(_lines(document, "")) + "\n" for document in documents)
+    import yaml  # the other commands of this package work without it
+
+    class Dumper(yaml.SafeDumper):
+        def ignore_aliases(self, _data: object) -> bool:
+            return True     # a patch of one place must not change another
+
+    Dumper.add_representer(str, _text)
+    text: str = yaml.dump_all(documents, Dumper=Dumper, sort_keys=False, allow_unicode=True,
+                              width=math.inf)
+    return text
