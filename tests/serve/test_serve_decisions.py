@@ -1,9 +1,11 @@
 """The pure parts of viaduct.serve, and its readers under damaged input."""
+import http.server
 import json
 import math
 import random
 import re
 import struct
+import threading
 from dataclasses import asdict
 from pathlib import Path
 
@@ -17,6 +19,7 @@ from viaduct.serve.samples import Sample, samples
 from viaduct.serve.settings import Settings
 from viaduct.serve.traffic import Traffic, traffic_of
 from viaduct.serve.versions import Version
+from viaduct.serve.web import Client
 from viaduct.serve.yaml_text import dump
 
 
@@ -191,3 +194,23 @@ def test_the_defaults_are_those_of_the_spec(root):
     assert {key for key, _ in rows} == defaults.keys()
     told = {key: found[1] for key, row in rows if (found := re.search(r'fallback = "(\w+)"', row))}
     assert len(told) > 4 and told.items() <= defaults.items()
+
+
+def test_a_client_takes_no_proxy_and_follows_no_redirect(monkeypatch):
+    class Handler(http.server.BaseHTTPRequestHandler):
+        def do_GET(self):
+            self.send_response({"/top/ready": 200, "/top/moved": 302}.get(self.path, 404))
+            self.send_header("Location", "/top/ready")
+            self.end_headers()
+            self.wfile.write(b"told")
+
+    with http.server.HTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever, args=[0.01], daemon=True).start()
+        url = f"http://127.0.0.1:{server.server_port}"
+        monkeypatch.setenv("http_proxy", url)       # a proxy would get the whole URL as its path
+        monkeypatch.setenv("no_proxy", "")
+        client = Client(f"{url}/top/")
+        assert client.request("/ready")[0] == b"told"
+        with pytest.raises(ServeError, match="/moved returned status 302: told"):
+            client.request("/moved")
+        server.shutdown()

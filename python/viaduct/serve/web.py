@@ -4,7 +4,7 @@ from __future__ import annotations
 import http.client
 import json
 import socket
-import urllib.parse
+import urllib.request
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
@@ -13,6 +13,11 @@ from .errors import ServeError
 
 LOOPBACK = "127.0.0.1"
 ANSWER_BYTES = 1 << 30
+
+# Unlike urlopen(), it follows no redirect: a login page must not pass for a server that is ready.
+_OPENER = urllib.request.OpenerDirector()
+for _kind in urllib.request.HTTPHandler, urllib.request.HTTPSHandler, urllib.request.UnknownHandler:
+    _OPENER.add_handler(_kind())
 
 
 class Port:
@@ -39,18 +44,11 @@ class Client:
     def request(self, path: str, body: bytes | None = None,
                 headers: Mapping[str, str] | None = None) -> tuple[bytes, http.client.HTTPMessage]:
         """Any status but 200 is an error."""
+        sent = {"Content-Type": "application/octet-stream", **self.headers, **(headers or {})}
         try:
-            parts = urllib.parse.urlsplit(self.url)
-            kind = (http.client.HTTPSConnection if parts.scheme == "https"
-                    else http.client.HTTPConnection)
-            connection = kind(parts.netloc, timeout=self.timeout_s)
-            try:
-                connection.request("GET" if body is None else "POST", parts.path.rstrip("/") + path,
-                                   body, {**self.headers, **(headers or {})})
-                answer = connection.getresponse()
+            asked = urllib.request.Request(self.url.rstrip("/") + path, body, sent)
+            with _OPENER.open(asked, timeout=self.timeout_s) as answer:
                 data = answer.read(ANSWER_BYTES)
-            finally:
-                connection.close()
         except (OSError, ValueError, http.client.HTTPException) as why:
             raise ServeError(f"no answer to {path} ({why})") from None
         if answer.status != 200:
