@@ -45,7 +45,7 @@ void sites_keep_one(const struct job_spec *spec, struct rehearsal_sites *s)
     *s = (struct rehearsal_sites){1, {site->name}, {MIN(site->ranks, ranks)}, {site}};
 }
 
-unsigned sites_ranks(const struct rehearsal_sites *s)
+static unsigned sites_ranks(const struct rehearsal_sites *s)
 {
     unsigned ranks = 0;
     for (unsigned i = 0; i < s->count; i++)

@@ -1,9 +1,13 @@
 """`viaduct rehearse`. More mistakes are in tests/long/test_rehearse_mistakes.py."""
 import socket
+import sys
 
 import harness
 import pytest
+from loop import own_runs
 from loop.rehearsals import hints, rehearse, verdict
+
+from viaduct.loop.rehearsal.traces import Calm, course_of
 
 # test_scratch.py rehearses with real interpreters.
 pytestmark = pytest.mark.usefixtures("forked")
@@ -53,3 +57,39 @@ def test_what_cannot_be_rehearsed_is_refused(workspace, args, top, words):
 def test_a_built_in_model_is_refused(workspace):
     result = harness.viaduct("rehearse", harness.tiny_spec(workspace))
     assert (result.returncode, "built-in model" in result.stderr) == (2, True), result.stderr
+
+
+def test_a_named_interpreter_needs_no_python3_on_the_path(workspace):
+    spec = own_runs.write_spec(workspace, sys.executable, "-c", "raise KeyError('mine')", ranks=[1])
+    result = harness.viaduct("rehearse", spec, "--in-place", f"worker.env={{PATH: {workspace}}}",
+                             env=harness.environment(TMPDIR=str(workspace)))
+    assert result.returncode == 3 and "fails even undisturbed: " in result.stderr, result.stderr
+    assert "  Traceback" in result.stderr and "KeyError: 'mine'" in result.stderr
+
+
+def lines(steps, epoch_steps=0, **changed):
+    """A rank's trace. changed: for some kinds, the step from which on they have another value."""
+    return [{"step": step, "kind": kind, "count": 1, "boundary": kind != "loss",
+             "epoch": step // epoch_steps if epoch_steps else None,
+             "values": {"x": str(step >= changed.get(kind, 99))}}
+            for step in steps for kind in ("variable", "named", "carried", "loss")]
+
+
+@pytest.mark.parametrize(("epoch_steps", "wanted"), [
+    (0, (5, 10, False)), (5, (6, 11, False)), (13, (5, 14, False)), (15, (5, 10, True))])
+def test_restarts_avoid_the_top_of_an_epoch_and_follow_its_end(epoch_steps, wanted):
+    assert course_of({"a/0": lines(range(17), epoch_steps)}) == (16, *wanted)
+
+
+def test_the_first_effect_counts_and_noise_does_not():
+    calm = Calm({"a/0": lines(range(6)), "b/0": lines(range(6))})
+
+    def first(a, b):
+        found = calm.difference({"a/0": lines(range(2, 6), **a), "b/0": lines(range(2, 6), **b)})
+        return found and (found["rank"], found["kind"], found["step"])
+
+    assert first({"variable": 2}, {}) is None
+    assert first({"loss": 3}, {"named": 3}) == ("b/0", "named", 3)
+    assert first({"carried": 2}, {"loss": 4}) == ("b/0", "loss", 5)
+    calm.learn_noise({"a/0": lines(range(6), named=0, loss=0)})
+    assert first({"loss": 3}, {"named": 3}) == ("a/0", "loss", 4)

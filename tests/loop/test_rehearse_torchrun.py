@@ -11,6 +11,8 @@ import torch
 
 from viaduct.common.tensors.sketches import PIECE, sketch
 from viaduct.loop.checks.torchrun_compare import compare, read_run
+from viaduct.loop.rehearsal import beside_torchrun
+from viaduct.loop.rehearsal.legs import Orders
 
 VALUES = torch.randn(1000, generator=torch.Generator().manual_seed(1))
 
@@ -64,19 +66,27 @@ def test_a_sketch_sees_each_element_of_any_tensor():
     assert [sketch(each)[0] for each in (torch.zeros(0), torch.tensor(3 + 4j))] == [0, 5]
 
 
-def test_torchrun_listens_on_loopback_and_ends_its_ranks_at_the_limit(tmp_path):
-    (tmp_path / "0.sites").write_text(json.dumps(update()) + "\n")
+def test_torchrun_listens_on_loopback_and_ends_its_ranks_at_the_limit(tmp_path, monkeypatch):
     told = tmp_path / "told"
-    with subprocess.Popen(
-            [sys.executable, "-m", "viaduct.loop.checks.torchrun_main",
-             json.dumps({"compare": str(tmp_path), "ranks": ["a/0"]}), "sh", "-c",
-             "echo $$ $MASTER_PORT >told; exec sleep 300"], cwd=tmp_path,
-            env=harness.environment(PYTHONPATH=str(harness.ROOT / "python"))) as process:
-        pid, port = harness.wait_for(lambda: told.exists() and told.read_text(), 240).split()
-        rows = [line.split() for table in Path("/proc/net").glob("tcp*")
-                for line in table.read_text().splitlines()]
-        process.terminate()
+    given = {"folder": str(tmp_path), "working": str(tmp_path), "python": sys.executable,
+             "program": "sh", "args": ["-c", "echo $$ $MASTER_PORT >told; exec sleep 300"],
+             "sites": [{"name": "a", "ranks": 1}], "steps": 3, "viaduct": "", "settings": "{}",
+             "here": "", "outer": {}, "seed": 0, "sources": "data=null"}
+    monkeypatch.setenv("PYTHONPATH", str(harness.ROOT / "python"))
+    rows, wait = [], subprocess.Popen.wait
+
+    def once_started(process, timeout=None):
+        """The limit counts from the start of the rank, which may take any time."""
+        if not rows:
+            harness.wait_for(lambda: told.exists() and told.read_text(), 240)
+            rows.extend(line.split() for table in Path("/proc/net").glob("tcp*")
+                        for line in table.read_text().splitlines())
+        return wait(process, timeout)
+
+    monkeypatch.setattr(subprocess.Popen, "wait", once_started)
+    why = beside_torchrun.train(Orders(given), tmp_path, patience_s=0.1)
+    pid, port = told.read_text().split()
     end = f":{int(port):04X}"
     assert [row[1] for row in rows if row[1].endswith(end) and row[3] == "0A"] == ["0100007F" + end]
     assert not Path("/proc", pid).exists()
-    assert "in time" in json.loads((tmp_path / "result.json").read_text())["why"]
+    assert "in time" in compare({"a/0": ([update()], [])}, why)["why"]

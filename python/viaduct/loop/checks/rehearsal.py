@@ -1,6 +1,6 @@
 """A rank under `viaduct rehearse`: it writes down what each step sees, dies once, and halts.
 
-A trace has one JSON line for each group of values. cli/rehearsal/rehearse_trace.c compares them.
+A trace has one JSON line for each group of values. ../rehearsal/traces.py compares them.
 
 Many GPU kernels add in a varying order, so a rehearsal asks PyTorch for deterministic ones. It
 seals each step, because a seal that comes by time could lie before all state that the script
@@ -21,6 +21,7 @@ from pathlib import Path
 import torch
 
 from ... import patches
+from ...common.rehearsal.files import append_line
 from ...common.tensors import devices, generators
 from ...ending import exit_now
 from ..mesh.site import Site
@@ -82,8 +83,7 @@ class Rehearsal:
         self._counts[kind] += 1
         line = {"step": self._step, "kind": kind, "count": self._counts[kind], "values": values,
                 "boundary": at_boundary, "epoch": position.at if position.kind == EPOCHS else None}
-        with self._path.open("a") as file:
-            file.write(json.dumps(line) + "\n")
+        append_line(self._path, line)
 
     def _rates(self) -> dict[str, str]:
         """With the momentum and all else that a schedule may change."""

@@ -5,17 +5,14 @@ It waits for the GPU only before the first and the last of them, and records no 
 from __future__ import annotations
 
 import json
-import statistics
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Any
 
 import torch
 
 from ...common import timing
 from ...common.tensors import devices
 
-PARTS = ("compute", "sums", "seals", "link")        # of timing.Times
 WARM_STEPS_MAX = 10     # the first steps compile, pin memory, and all have a seal
 
 
@@ -43,24 +40,3 @@ class StepClock:
                 self._path.write_text(json.dumps(
                     {"updates": updates, "steps": last - first, "seconds": ended.since(began)}))
         return not self._due
-
-
-def _read(folder: Path, side: str, ranks: int) -> list[dict[str, Any]]:
-    paths = [folder / f"{rank}.{side}" for rank in range(ranks)]
-    return [json.loads(path.read_text()) for path in paths] if all(map(Path.exists, paths)) else []
-
-
-def summary(folder: Path, ranks: int, failure: str) -> dict[str, Any]:
-    """The field `step_seconds` of the verdict. failure: why torchrun ended early."""
-    run, plain = _read(folder, "sites", ranks), _read(folder, "torchrun", ranks)
-    if not run or not all(each["steps"] for each in run):
-        return {"why": "the script made too few updates of its weights"}
-
-    def means(side: list[dict[str, Any]]) -> dict[str, float]:
-        return {name: statistics.fmean(each["seconds"][i] / of_run["steps"]
-                                       for each, of_run in zip(side, run))
-                for i, name in enumerate(PARTS)}
-
-    other = {"torchrun": means(plain)} if plain else {
-        "why": f"under torchrun, {failure or 'the script makes fewer steps'}"}
-    return {"steps": run[0]["steps"], "viaduct": means(run), **other}

@@ -9,14 +9,15 @@ bias before batch norm, for example, consists only of rounding errors.
 from __future__ import annotations
 
 import itertools
-import json
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, TypedDict
 
-# Relative errors. The coarse one is for 16-bit types, and for GPUs and FSDP, which may hide them.
-FINE, COARSE, OF_SETTINGS = 1e-4, 3e-2, 1e-5
+from ...common.rehearsal.compare import COARSE, FINE, error_of, texts_of
+from ...common.rehearsal.files import read_lines
+
+OF_SETTINGS = 1e-5      # the allowed relative error
 NOISE_SHARE = 0.1       # of the whole gradient's norm: a smaller tensor may be rounding errors only
 KINDS = ("setting", "weight", "input", "loss", "gradient")      # causes before their effects
 
@@ -42,57 +43,38 @@ class Update(TypedDict):
 class Difference(NamedTuple):
     kind: str
     name: str
-    found: str
     torchrun: str
-
-
-def read_updates(path: Path) -> list[Update]:
-    """A kill may have torn the last line."""
-    return list(map(json.loads, path.read_text().split("\n")[:-1])) if path.exists() else []
+    found: str
 
 
 def read_run(folder: Path, ranks: int) -> list[list[Update]]:
     """Each rank's updates over the sites, up to a restart: that repeats a step, and may differ."""
-    found = [read_updates(folder / f"{rank}.sites") for rank in range(ranks)]
+    found = [read_lines(folder / f"{rank}.sites") for rank in range(ranks)]
     restart = min((each["step"] for own in found for each in own if each["pid"] != own[0]["pid"]),
                   default=math.inf)
     return [[each for each in own if each["step"] < restart] for own in found]
 
 
-def _are_apart(one: Sequence[float], other: Sequence[float], error: float,
-               floor: float = 0.0) -> bool:
-    """Of two numbers or sketches, whose first element is their size."""
-    if not math.isfinite(one[0]) or not math.isfinite(other[0]):
-        return math.isfinite(one[0]) or math.isfinite(other[0])
-    return math.dist(one, other) > error * max(abs(one[0]), abs(other[0]), floor)
-
-
-def _tensors(kind: str, names: Sequence[str], found: Sequence[list[float]],
-             plain: Sequence[list[float]], error: float) -> Iterator[Difference]:
-    floor = NOISE_SHARE * math.hypot(*(each[0] for each in plain)) if kind == "gradient" else 0.0
-    for name, one, other in zip(names, found, plain):
-        if _are_apart(one, other, error, floor):
-            yield Difference(
-                kind, f"the gradient of {name}" if kind == "gradient" else f"the weight {name}",
-                f"norm {one[0]:.6g}, at a distance of about {math.dist(one[1:], other[1:]):.2g}",
-                f"norm {other[0]:.6g}")
-
-
 def _differences(found: Update, plain: Update) -> Iterator[Difference]:
-    error = COARSE if found["coarse"] or plain["coarse"] else FINE
+    allowed = COARSE if found["coarse"] or plain["coarse"] else FINE
     for name, value in found["settings"].items():
-        if _are_apart([value], [other := plain["settings"].get(name, value)], OF_SETTINGS):
-            yield Difference("setting", name, f"{value:.9g}", f"{other:.9g}")
+        if error_of([value], [other := plain["settings"].get(name, value)]) > OF_SETTINGS:
+            yield Difference("setting", name, *texts_of([other], [value], digits=9))
     for name, text in found["inputs"].items():
         if plain["inputs"].get(name, text) != text:
-            yield Difference("input", name, text, plain["inputs"][name])
+            yield Difference("input", name, plain["inputs"][name], text)
     for value, other in zip(found["losses"], plain["losses"]):
-        if _are_apart([value], [other], error):
-            yield Difference("loss", "the loss", f"{value:.6g}", f"{other:.6g}")
-    if found["shapes"] == plain["shapes"]:
-        yield from _tensors("weight", found["names"], found["weights"], plain["weights"], error)
-        yield from _tensors("gradient", found["names"], found["gradients"], plain["gradients"],
-                            error)
+        if error_of([value], [other]) > allowed:
+            yield Difference("loss", "the loss", *texts_of([other], [value]))
+    if found["shapes"] != plain["shapes"]:
+        return
+    for name, expected, tensor in zip(found["names"], plain["weights"], found["weights"]):
+        if error_of(expected, tensor) > allowed:
+            yield Difference("weight", f"the weight {name}", *texts_of(expected, tensor))
+    floor = NOISE_SHARE * math.hypot(*(each[0] for each in plain["gradients"]))
+    for name, expected, tensor in zip(found["names"], plain["gradients"], found["gradients"]):
+        if error_of(expected, tensor, floor) > allowed:
+            yield Difference("gradient", f"the gradient of {name}", *texts_of(expected, tensor))
 
 
 def _doubt(pairs: Sequence[tuple[Update, Update]], kinds: set[str], by_site: bool) -> str:
@@ -138,7 +120,7 @@ def compare(ranks: Mapping[str, tuple[list[Update], list[Update]]], failure: str
                     "why": f"under torchrun, {failure or 'the script makes no step'}"}
         if len(plain) < len(found) and not doubt:
             return _differs(found[len(plain)]["step"], rank, Difference(
-                "setting", "the number of updates", f"at least {len(found)}", str(len(plain))))
+                "setting", "the number of updates", str(len(plain)), f"at least {len(found)}"))
     if doubt or not steps:
         return {"verdict": "unknown", "why": doubt or "no update of the weights was recorded"}
     return {"verdict": "same", "steps": steps}

@@ -1,14 +1,11 @@
-"""Records each update of the weights, alike in a run and under plain torchrun.
+"""Describes each update of an own loop, in a run and under plain torchrun.
 
-The adapters do nothing under torchrun, so this listens to PyTorch and not to a Run. A rank under
-torchrun records its gradients, and then takes those of the run. Rounding errors thus cannot grow.
+Each tensor gets a sketch of its own, so that torchrun_compare.py can name the one that differs.
+Once the folder of gradients is full, an update has only its settings.
 """
 from __future__ import annotations
 
-import contextlib
 import functools
-import hashlib
-import json
 import multiprocessing
 import os
 import time
@@ -18,12 +15,10 @@ from typing import Any, NoReturn
 
 import torch
 import torch.distributed as dist
-from torch.optim.optimizer import (
-    register_optimizer_step_post_hook,
-    register_optimizer_step_pre_hook,
-)
 
 from ... import patches
+from ...common.rehearsal.files import GRADIENTS_FOLDER, append_line
+from ...common.rehearsal.recorder import Gradients, Recorder, name_of
 from ...common.tensors import devices, generators
 from ...common.tensors.local_shards import is_distributed, local
 from ...common.tensors.sketches import sketch
@@ -35,7 +30,6 @@ from . import rehearsal_values
 from .step_clock import StepClock
 from .torchrun_compare import Update, read_run
 
-KEPT_BYTES = 1 << 30    # of gradients in the temporary folder; later updates compare only settings
 INPUTS_MAX = 64         # in one update
 LOOK_S = 0.02
 COARSE = (torch.float16, torch.bfloat16)
@@ -54,17 +48,19 @@ def _assign(target: Any, whole: torch.Tensor) -> None:
     target.copy_(whole)
 
 
-class Trace:
+class Trace(Recorder):
     """Of one rank. It writes RANK.sites or RANK.torchrun, with one JSON line for each update."""
 
     def __init__(self, folder: str, under_torchrun: bool) -> None:
+        super().__init__()
         self._folder, self._rank = Path(folder), planned.rank()
         self.under_torchrun = under_torchrun
         self._path = self._folder / f"{self._rank}.{'torchrun' if under_torchrun else 'sites'}"
+        self._gradients = Gradients(self._folder / GRADIENTS_FOLDER)
         self._models: list[torch.nn.Module] = []
         self._inputs: dict[str, str] = {}
         self._losses: list[float] = []
-        self._count = self._depth = self._kept_bytes = self._forwards = 0
+        self._count = self._forwards = 0
         self._coarse = False
         self._lengths: dict[str, float] = {}
         self._run: Any = None
@@ -110,27 +106,9 @@ class Trace:
     def autocasts(self) -> None:
         self._coarse = self._coarse or any(map(torch.is_autocast_enabled, ("cpu", "cuda")))
 
-    def step_begins(self, optimizer: Any, given: tuple[Any, ...], options: dict[str, Any]) -> Any:
-        """An optimizer may call another one. Under Lightning, a closure makes the gradients."""
-        self._depth += 1
-        if self._depth > 1 or not self._models:
-            return None
-        update = functools.partial(self.update, type(optimizer).__name__, optimizer.param_groups)
-        closure = options.get("closure", given[1] if len(given) > 1 else None)
-        if not callable(closure):
-            return update()
-
-        def then_update() -> Any:
-            loss = closure()
-            update()
-            return loss
-
-        if "closure" in options:
-            return given, {**options, "closure": then_update}
-        return (given[0], then_update, *given[2:]), options
-
-    def step_ends(self) -> None:
-        self._depth -= 1
+    def before_update(self, optimizer: Any) -> None:
+        if self._models:
+            self.update(type(optimizer).__name__, optimizer.param_groups)
 
     @torch.no_grad()
     def update(self, optimizer: str, groups: Sequence[Mapping[str, Any]]) -> None:
@@ -138,15 +116,14 @@ class Trace:
         trained = [each for group in groups for each in group["params"] if each.grad is not None]
         line = self._describe(optimizer, groups, trained)
         self._inputs, self._losses, self._forwards = {}, [], 0
-        if self._kept_bytes <= KEPT_BYTES:
+        if self._gradients.has_room:
             line["weights"] = [sketch(_whole(each)) for each in trained]
             line["gradients"] = [sketch(_whole(each.grad)) for each in trained]
-            self._kept_bytes += sum(each.numel() * each.element_size() for each in trained)
-        with self._path.open("a") as file:
-            file.write(json.dumps(line) + "\n")
+            self._gradients.count(trained)
+        append_line(self._path, line)
         if self.under_torchrun and self._count + 1 >= len(self._of_run):
             self.halt()
-        if self._kept_bytes <= KEPT_BYTES:
+        if self._gradients.has_room:
             self._pass_gradients(line, trained)
         self._count += 1
 
@@ -177,16 +154,13 @@ class Trace:
             "inputs": self._inputs, "losses": self._losses, "weights": [], "gradients": []}
 
     def _pass_gradients(self, line: Update, trained: Sequence[torch.Tensor]) -> None:
-        """Ranks with equal gradients share a file."""
+        """Stores them in a run, and takes them under torchrun. Collective for DTensors."""
         of_run = self._of_run[self._count] if self.under_torchrun else line
-        name = hashlib.sha256(json.dumps([of_run["shapes"], of_run["gradients"]]).encode())
-        path = self._folder / f"{name.hexdigest()}.gradients"
+        name = name_of([of_run["shapes"], of_run["gradients"]])
         if not self.under_torchrun:
-            gradients = [_whole(each.grad).to("cpu", copy=True) for each in trained]
-            with contextlib.suppress(FileExistsError), path.open("xb") as file:
-                torch.save(gradients, file)
+            self._gradients.keep(name, [_whole(each.grad).cpu() for each in trained])
         elif of_run["shapes"] == line["shapes"]:
-            for each, gradient in zip(trained, torch.load(path, weights_only=True)):
+            for each, gradient in zip(trained, self._gradients.load(name)):
                 _assign(each.grad, gradient)
 
     def loop(self, indices: Iterator[int], kind: str, count: int | None) -> Iterator[int]:
@@ -278,9 +252,7 @@ def trace() -> Trace | None:
         original(trainer, *given, **options)
         made.halt()
 
-    # A script may compile its optimizer's step. The guard sets an attribute, so it takes no method.
-    register_optimizer_step_pre_hook(torch._disable_dynamo(lambda *given: made.step_begins(*given)))
-    register_optimizer_step_post_hook(torch._disable_dynamo(lambda *_: made.step_ends()))
+    made.listen()
     patches.wrap("torch:Tensor.backward", backward)
     patches.wrap("torch:autocast.__enter__", autocast)
     patches.wrap("accelerate.accelerator:Accelerator.prepare", prepare)

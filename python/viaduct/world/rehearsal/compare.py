@@ -2,12 +2,12 @@
 from __future__ import annotations
 
 import itertools
-import math
 from collections.abc import Sequence
 from typing import NamedTuple, TypedDict
 
-# Relative errors. Rounding that grows does not leap from an allowed error to a SUDDEN one.
-FINE, COARSE, SUDDEN = 1e-4, 3e-2, 0.3
+from ...common.rehearsal.compare import COARSE, FINE, error_of, texts_of
+
+SUDDEN = 0.3    # rounding that grows does not leap from an allowed relative error to this one
 WEIGHTS, LOSS, GRADIENTS = "the weights", "the loss", "the gradients"
 RATE, STATE = "lr of", "the state `{}` of"      # how the names of an optimizer's values begin
 SCHEDULE = (RATE, STATE.format("step"))         # rounding does not explain an error in these
@@ -45,21 +45,9 @@ def steps_of(trace: Trace) -> int:
     return max((own[-1]["step"] for own in trace if own), default=0)
 
 
-def error_of(one: Sequence[float], other: Sequence[float]) -> float:
-    if len(one) != len(other):
-        return math.inf
-    if not math.isfinite(one[0]) or not math.isfinite(other[0]):    # as under a loss scaler
-        return math.inf if math.isfinite(one[0]) or math.isfinite(other[0]) else 0.0
-    return math.dist(one, other) / (max(abs(one[0]), abs(other[0])) or 1.0)
-
-
 def _difference(rank: int, name: str, expected: Update, found: Update) -> Difference:
     one, other = (each["values"].get(name, []) for each in (expected, found))
-    texts = ["norm " * (len(each) > 1) + f"{each[0]:.6g}" if each else "none"
-             for each in (one, other)]
-    if len(one) == len(other) > 1:
-        texts[1] += f", at a distance of about {math.dist(one, other):.2g}"
-    return Difference(expected["step"], rank, name, *texts)
+    return Difference(expected["step"], rank, name, *texts_of(one, other))
 
 
 def _rounds_apart(one: Update, other: Update) -> bool:

@@ -1,10 +1,8 @@
-"""The files through which a leg of a rehearsal and its ranks talk. No torch."""
+"""Names the files through which a leg of a rehearsal and its ranks talk. No torch."""
 from __future__ import annotations
 
-import json
 import os
 from pathlib import Path
-from typing import Any
 
 VARIABLE = "VIADUCT_REHEARSAL_LEG"      # the leg's folder
 # Of each start of the program, in LEG/0 and LEG/1: the step after which the ranks halt, and for
@@ -12,7 +10,6 @@ VARIABLE = "VIADUCT_REHEARSAL_LEG"      # the leg's folder
 HALT, UPDATES, GUIDE, PROGRESS = "halt", "{}.updates", "{}.guide", "{}.progress"
 VIEWS, OUTCOME, REFUSED = "views.json", "outcome.json", "refused.json"      # of a leg
 SIGHTED = "sighted.json"    # of a leg under plain torchrun: the fields of a proposals.Proposal
-GRADIENTS = "gradients"     # beside the legs
 
 
 def leg_folder() -> Path:
@@ -22,18 +19,3 @@ def leg_folder() -> Path:
 def start_folder(leg: Path) -> Path:
     """Finds the folder for a process that begins now. The kill makes the second one."""
     return leg / "1" if (leg / "1").exists() else leg / "0"
-
-
-def write(path: Path, value: object) -> None:
-    draft = path.with_name(f".{path.name}.{os.getpid()}")
-    draft.write_text(json.dumps(value))
-    draft.replace(path)
-
-
-def read(path: Path, default: object = None) -> Any:
-    return json.loads(path.read_text()) if path.exists() else default
-
-
-def read_lines(path: Path) -> list[Any]:
-    """Reads the whole lines, because a kill may have torn the last one."""
-    return list(map(json.loads, path.read_bytes().split(b"\n")[:-1])) if path.exists() else []

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, Callable
 
 from ... import patches
+from ...common.rehearsal.files import write_json
 from ..folder.files import names
 from . import files
 from .views import View
@@ -53,7 +54,7 @@ def install(view: View, leg: Path, saves_anywhere: bool = False) -> None:
 
     def refuse(path: str) -> None:
         if "__pycache__" not in path:       # Python does without
-            files.write(leg / files.REFUSED, path)
+            write_json(leg / files.REFUSED, path)
         raise PermissionError(errno.EACCES, "a rehearsal does not change your own files", path)
 
     def check_content(path: object) -> None:

@@ -1,11 +1,12 @@
-"""What cli/rehearsal/rehearse_unchanged.c asks of one leg, and what the earlier legs have left."""
+"""What cli/rehearsal/rehearse_legs.c asks of one leg, and what the earlier legs have left."""
 from __future__ import annotations
 
-import json
 import os
 from pathlib import Path
 from typing import Any
 
+from ...common.rehearsal import orders
+from ...common.rehearsal.files import read_json, read_lines
 from ..folder.files import names, rules
 from . import files
 from .compare import Trace
@@ -16,18 +17,13 @@ from .watching import Start
 STALL_S_PER_STEP = 60.0     # for each of --steps
 
 
-class Orders:
+class Orders(orders.Orders):
     def __init__(self, given: dict[str, Any]) -> None:
-        self.folder = Path(given["folder"], given["leg"])
-        self.steps: int = given["steps"]
-        self.command: list[str] = [given["program"], *given["args"]]
+        super().__init__(given)
+        self.folder = self.top / given["leg"]
         self.env: list[str] = given["env"]
-        self.settings = json.loads(given["settings"])       # VIADUCT_LOOP
         names.use(rules.of_spec(self.settings["torchrun"]))
-        self.sites: list[dict[str, Any]] = given["sites"]
-        self.ranks = [f"{site['name']}/{rank}" for site in self.sites
-                      for rank in range(site["ranks"])]
-        self.views = [View(**each, working=os.path.realpath(given["working"]),
+        self.views = [View(**each, working=os.path.realpath(self.working),
                            variables=[pair.partition("=")[0] for pair in self.env])
                       for each in given["views"]]
 
@@ -54,10 +50,10 @@ class Orders:
                      halt)
 
     def trace(self, start: Path) -> Trace:
-        return [files.read_lines(start / files.UPDATES.format(rank))
+        return [read_lines(start / files.UPDATES.format(rank))
                 for rank in range(len(self.ranks))]
 
     def legs(self) -> dict[str, Leg]:
         return {path.parent.name: Leg(self.trace(path.with_name("0")),
-                                      self.trace(path.with_name("1")), **files.read(path))
-                for path in self.folder.parent.glob(f"*/{files.OUTCOME}")}
+                                      self.trace(path.with_name("1")), **read_json(path))
+                for path in self.top.glob(f"*/{files.OUTCOME}")}

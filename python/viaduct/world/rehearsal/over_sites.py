@@ -10,12 +10,16 @@ import time
 from pathlib import Path
 from typing import Any
 
+from ...common.rehearsal import starts
+from ...common.rehearsal.files import read_lines, write_json
+from ...common.rehearsal.starts import Over, say
+from ...common.rehearsal.verdict import counted
 from .. import processes
 from ..folder.saves import resume
 from . import files, lending, pinned, saves
 from .orders import Orders
 from .verdict import ACROSS, INSIDE, SITES, SLOW_LINK
-from .watching import Over, Start, running, say
+from .watching import Start
 
 # For each of --steps, the program gets so many steps and seconds to begin its first save.
 SAVE_STEPS, SAVE_S = 128, 20.0
@@ -35,7 +39,7 @@ class _Run:
         self._saved_ns = 0      # the time of the last file before the kill
 
     def events(self, kind: str) -> list[dict[str, Any]]:
-        return [each for each in files.read_lines(self.folder / "events.jsonl")
+        return [each for each in read_lines(self.folder / "events.jsonl")
                 if each["event"] == kind]
 
     def _check(self) -> None:
@@ -43,9 +47,8 @@ class _Run:
         if deaths := self.events("dead")[self._kills:]:
             raise Over(deaths[0]["text"])
         if code is not None:
-            said = (self._orders.folder / "terminal.txt").read_text(errors="replace").strip()
-            error = files.read(self.folder / "report.json", {}).get("error")
-            raise Over(error or said.rpartition("\n")[2] or f"exit code {code}" if code else "")
+            error = starts.error_of_run(self._orders.folder) or f"exit code {code}"
+            raise Over(error if code else "")
 
     def _newest_copy(self) -> int:
         return int(max((each["step"] for each in self.events("checkpoint")), default=0))
@@ -123,26 +126,21 @@ def run(orders: Orders) -> dict[str, Any]:
     """Runs the leg, and returns the fields of its verdict.Leg."""
     leg, count = orders.folder.name, len(orders.ranks)
     is_exact = leg == SITES
-    say(f"training with {count} rank{'s' * (count > 1)} until a save has its copy at each site"
+    say(f"training with {counted(count, 'rank')} until a save has its copy at each site"
         if is_exact else TITLES[leg])
     folder = orders.settings["torchrun"]["folder"].replace("$", "$$")
-    argv = [os.readlink(f"/proc/{os.getppid()}/exe"), "run",
-            str(orders.folder.with_name("spec.yaml")), "--dir", str(orders.folder / "run"),
-            f"sites={json.dumps(orders.sites)}", "export=null", "coordinator=null",
-            "encryption=null",
-            f"checkpoint={json.dumps({'folder': folder})}",
-            "sync.between={wait: forever}" if is_exact else "sync.between.wait=forever",
-            *["sync.between.keep_inside=null"] * (leg == ACROSS)]
+    words = ["encryption=null", f"checkpoint={json.dumps({'folder': folder})}",
+             "sync.between={wait: forever}" if is_exact else "sync.between.wait=forever",
+             *["sync.between.keep_inside=null"] * (leg == ACROSS)]
     has_kill, outcome = leg not in (INSIDE, ACROSS, *lending.LEGS), dict[str, Any]()
     first = orders.start(0, 0 if has_kill else
                          orders.steps + VOTING_STEPS * (leg not in lending.LEGS))
     if leg in lending.LEGS:
-        argv[-1] = lending.override(leg, orders.settings["torchrun"]["lend"], len(orders.sites))
+        words[-1] = lending.override(leg, orders.settings["torchrun"]["lend"], len(orders.sites))
     if leg == lending.LENT:     # it takes the other leg's gradients, so rounding cannot grow
         for rank, updates in enumerate(orders.legs()[lending.EQUAL].first):
-            files.write(first.folder / files.GUIDE.format(rank), updates)
-    with running(argv, {**os.environ, **orders.variables},
-                 orders.folder / "terminal.txt") as process:
+            write_json(first.folder / files.GUIDE.format(rank), updates)
+    with starts.over_sites(orders, orders.folder, words, orders.variables) as process:
         own = _Run(orders, process)
         try:
             (own.rehearse if has_kill else own.train)(first)

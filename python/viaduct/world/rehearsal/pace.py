@@ -8,6 +8,7 @@ import time
 from pathlib import Path
 from typing import Callable
 
+from ...common.rehearsal.files import read_json, write_json
 from .. import channel
 from ..folder.files.entries import Listing
 from ..saving import chances
@@ -42,17 +43,17 @@ class Pace:
         for listener in AFTER_UPDATE:
             listener()
         progress = {"step": step, "name": channel.own_name(), "has_saved": self._pauses > 0}
-        files.write(self._progress, progress)
+        write_json(self._progress, progress)
         until_s = time.monotonic() + PAUSE_S * (self._pauses > 0)
         self._pauses -= 1
         while not self._halt.exists() and time.monotonic() < until_s:
             time.sleep(LOOK_S)
-        if step < files.read(self._halt, step + 1):
+        if step < read_json(self._halt, step + 1):
             return
         chances.withdraw()
         with contextlib.suppress(ValueError):       # it is not the main thread
             signal.signal(signal.SIGTERM, signal.SIG_DFL)   # a handler would wait for the next step
-        files.write(self._progress, {**progress, "has_halted": True})
+        write_json(self._progress, {**progress, "has_halted": True})
         parent = os.getppid()
         while os.getppid() == parent and self._halt.exists():
             time.sleep(LOOK_S)

@@ -10,6 +10,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from ...common.rehearsal.files import read_json, write_json
+from ...common.rehearsal.verdict import Result
 from ...console import plain
 from ..folder.discovery import elsewhere, proposals
 from ..folder.discovery.proposals import Proposal
@@ -17,10 +19,10 @@ from ..folder.discovery.sighting import Sighting
 from ..folder.discovery.strays import Saved
 from . import files, pace
 from .compare import steps_of
-from .verdict import Leg, Result
+from .verdict import Leg
 from .views import View
 
-LEG = "first-save"      # cli/rehearsal/rehearse_unchanged.c begins with it if the spec lacks a key
+LEG = "first-save"      # cli/rehearsal/rehearse_legs.c begins with it if the spec lacks a key
 
 
 def install(view: View, leg: Path) -> None:
@@ -29,7 +31,7 @@ def install(view: View, leg: Path) -> None:
 
     def tell(saved: list[Saved]) -> None:
         found = proposals.propose(saved, proposals.own_start(view.copy + view.working), view.copy)
-        files.write(leg / files.SIGHTED, found._replace(is_last=has_ended))
+        write_json(leg / files.SIGHTED, found._replace(is_last=has_ended))
 
     def at_exit() -> None:
         nonlocal has_ended
@@ -43,7 +45,7 @@ def install(view: View, leg: Path) -> None:
 
 
 def sighted(leg: Path) -> Proposal | None:
-    return Proposal(*fields) if (fields := files.read(leg / files.SIGHTED)) else None
+    return Proposal(*fields) if (fields := read_json(leg / files.SIGHTED)) else None
 
 
 def refusal(path: str) -> str:

@@ -1,15 +1,12 @@
-"""Records each update of a rank's weights, alike over the sites and under plain torchrun.
+"""Describes each update of an unchanged program, over the sites and under plain torchrun.
 
-Where its gradients differ only by rounding, a rank under torchrun takes those of the sites.
-Rounding errors thus cannot grow. Not run on a GPU.
+All tensors together get one sketch of a sample, because a save may be thousands of steps away.
+A rank takes the gradients of the sites only where its own differ by rounding. Not run on a GPU.
 """
 from __future__ import annotations
 
 import collections
-import contextlib
 import gc
-import hashlib
-import json
 import math
 from collections.abc import Sequence
 from pathlib import Path
@@ -17,22 +14,20 @@ from typing import Any, Callable
 
 import torch
 import torch.distributed as dist
-from torch.optim.optimizer import (
-    Optimizer,
-    register_optimizer_step_post_hook,
-    register_optimizer_step_pre_hook,
-)
+from torch.optim.optimizer import Optimizer
 
 from ... import patches
+from ...common.rehearsal.compare import COARSE, FINE, error_of
+from ...common.rehearsal.files import GRADIENTS_FOLDER, append_line, read_json
+from ...common.rehearsal.recorder import Gradients, Recorder, name_of
 from ...common.tensors.local_shards import local
 from ...common.tensors.sketches import sketch
 from .. import channel
 from . import files, lending
-from .compare import COARSE, FINE, GRADIENTS, LOSS, RATE, STATE, WEIGHTS, Update, error_of
+from .compare import GRADIENTS, LOSS, RATE, STATE, WEIGHTS, Update
 from .pace import Pace
 
-KEPT_BYTES = 1 << 30    # of a rank's gradients in one start
-SAMPLE = 1 << 18        # elements of all tensors together: a save may be many large steps away
+SAMPLE = 1 << 18        # elements of all tensors together
 
 
 def describe(tensors: Sequence[torch.Tensor]) -> list[float]:
@@ -70,16 +65,17 @@ def _state_of(optimizer: Any, weights: Sequence[torch.Tensor]) -> dict[str, list
     return {**rates, **{key: describe(by_key[key]) for key in sorted(by_key)}}
 
 
-class Recorder:
+class _OfProgram(Recorder):
     def __init__(self, start: Path, rank: int, root: str) -> None:
+        super().__init__()
         self._path, self._pace = start / files.UPDATES.format(rank), Pace(start, rank, root)
-        self._gradients = start.parent.with_name(files.GRADIENTS)
+        self._gradients = Gradients(start.parent.with_name(GRADIENTS_FOLDER))
         self._guide_path = start / files.GUIDE.format(rank)
         self._compares_shares = start.parent.name in lending.LEGS
         self._guide: list[Update] | None = None
         self._losses: list[float] = []
         self._parts: set[int] = set()       # the first weight of each update in this step
-        self._step = self._count = self._depth = self._kept_bytes = 0
+        self._step = self._count = 0
         self._has_optimizer: bool | None = None
 
     def after_backward(self, given: Any) -> None:
@@ -96,27 +92,15 @@ class Recorder:
             self._pace.after_update(self._step)
 
     def step_begins(self, optimizer: Any, given: tuple[Any, ...], options: dict[str, Any]) -> Any:
-        """Records when the gradients are final. Under Lightning, a closure makes them."""
-        self._depth += 1
         self._has_optimizer = True
-        if self._depth > 1:
-            return None
+        return super().step_begins(optimizer, given, options)
+
+    def before_update(self, optimizer: Any) -> None:
         weights = [each for group in optimizer.param_groups for each in group["params"]]
-        closure = options.get("closure", given[1] if len(given) > 1 else None)
-        if not callable(closure):
-            return self._record(weights, optimizer, channel.steps())
-
-        def then_record() -> Any:
-            loss = closure()
-            self._record(weights, optimizer, channel.steps())
-            return loss
-
-        if "closure" in options:
-            return given, {**options, "closure": then_record}
-        return (given[0], then_record, *given[2:]), options
+        self._record(weights, optimizer, channel.steps())
 
     def step_ends(self) -> None:
-        self._depth -= 1
+        super().step_ends()
         if not self._depth and self._step:
             self._pace.after_update(self._step)
 
@@ -135,7 +119,7 @@ class Recorder:
         rounds = on_gpu or (dist.is_initialized() and dist.get_world_size() > 2)
         changing = [each for each in weights if each.requires_grad or each.grad is not None]
         update: Update = {
-            "step": self._step, "run_step": run_step, "applied": _name_of(described),
+            "step": self._step, "run_step": run_step, "applied": name_of(described),
             "allowed": {GRADIENTS: COARSE if rounds else FINE, LOSS: COARSE if on_gpu else FINE},
             "values": {WEIGHTS: describe(changing),
                        **(_state_of(optimizer, trained) if optimizer else {}),
@@ -145,41 +129,31 @@ class Recorder:
             update["allowed"] = {GRADIENTS: COARSE if is_coarse else FINE, LOSS: math.inf}
         if rounds or self._compares_shares:
             self._pass_gradients(update, gradients)
-        with self._path.open("a") as file:
-            file.write(json.dumps(update) + "\n")
+        append_line(self._path, update)
         self._losses, self._count = [], self._count + 1
         self._pace.before_update()
 
     def _pass_gradients(self, update: Update, gradients: Sequence[torch.Tensor]) -> None:
-        """Stores them over the sites, and takes them under torchrun. Replicas share a file."""
+        """Stores them over the sites, and takes them under torchrun."""
         if not self._count:
-            self._guide = files.read(self._guide_path)
+            self._guide = read_json(self._guide_path)
         if self._guide is None:
-            self._kept_bytes += sum(each.numel() * each.element_size() for each in gradients)
-            path = self._gradients / update["applied"]
-            if self._kept_bytes <= KEPT_BYTES:
-                with contextlib.suppress(FileExistsError), open(f"{path}.draft", "xb") as file:
-                    torch.save([each.to("cpu", copy=True) for each in gradients], file)
-                    file.flush()
-                    path.symlink_to(file.name)
+            self._gradients.count(gradients)
+            if self._gradients.has_room:
+                self._gradients.keep(update["applied"], gradients)
         elif self._count < len(self._guide):
             other = self._guide[self._count]
-            path = self._gradients / other["applied"]
             error = error_of(update["values"][GRADIENTS], other["values"][GRADIENTS])
-            if 0 < error <= COARSE and path.exists():
-                taken = torch.load(path, weights_only=True)
+            if 0 < error <= COARSE and self._gradients.has(other["applied"]):
+                taken = self._gradients.load(other["applied"])
                 if [each.shape for each in taken] == [each.shape for each in gradients]:
                     for own, its in zip(gradients, taken):
                         own.copy_(its)
                     update["applied"] = other["applied"]
 
 
-def _name_of(described: Sequence[float]) -> str:
-    return hashlib.sha256(json.dumps(described).encode()).hexdigest()
-
-
 def install(start: Path, rank: int, root: str) -> None:
-    recorder = Recorder(start, rank, root)
+    recorder = _OfProgram(start, rank, root)
     # A program may compile its step. The guard sets an attribute, so it takes no method.
     after_backward = torch._disable_dynamo(lambda *given: recorder.after_backward(*given))
 
@@ -189,6 +163,4 @@ def install(start: Path, rank: int, root: str) -> None:
         after_backward(tensors)
 
     patches.wrap("torch.autograd:backward", backward)
-    register_optimizer_step_pre_hook(
-        torch._disable_dynamo(lambda *given: recorder.step_begins(*given)))
-    register_optimizer_step_post_hook(torch._disable_dynamo(lambda *_: recorder.step_ends()))
+    recorder.listen()

@@ -4,13 +4,14 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import re
-import sys
 import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Callable
 
+from ...common.rehearsal import starts
+from ...common.rehearsal.files import write_json
+from ...common.rehearsal.starts import Over, say
 from ..entry.command import HOOK
 from ..folder.saves import resume
 from ..parent import verdicts
@@ -19,47 +20,27 @@ from .compare import Trace, steps_of
 from .orders import Orders
 from .over_sites import SAVE_S, SAVE_STEPS
 from .verdict import SITES, TORCHRUN
-from .watching import Over, Start, running, say
+from .watching import Start
 
 QUIET_S = 1.0
-_ROOT_CAUSE = re.compile(r"Root Cause.*?local_rank: (\d+).*?exitcode *: (-?\d+)", re.DOTALL)
-
-
-def _command(orders: Orders, start: Start, more: Sequence[str]) -> list[str]:
-    """Gives the hook only to the ranks, so that torchrun itself stays as it is."""
-    program = list(map(orders.views[0].moved, orders.command))
-    variables = {**orders.variables,
-                 "PYTHONPATH": os.pathsep.join(filter(None, [HOOK, os.environ.get("PYTHONPATH")])),
-                 "TORCHELASTIC_RESTART_COUNT": start.folder.name}
-    if any(site.get("gpus") == 0 for site in orders.sites):
-        variables["CUDA_VISIBLE_DEVICES"] = ""
-    return [sys.executable, "-m", "viaduct.common.plain_torchrun", str(len(orders.ranks)),
-            f"--log-dir={start.folder}", "--redirects=3", "--", "env",
-            *map("=".join, variables.items()),
-            *[sys.executable] * program[0].endswith(".py"), *program, *more]
-
-
-def _cause(start: Start, code: int) -> str:
-    output = (start.folder / "terminal.txt").read_text(errors="replace")
-    if first := _ROOT_CAUSE.search(output):
-        logs = sorted(start.folder.glob(f"*/attempt_0/{first[1]}/std*.log"), reverse=True)
-        code, output = int(first[2]), "".join(each.read_text(errors="replace") for each in logs)
-    return verdicts.cause(code, output)
 
 
 def _train(orders: Orders, start: Start, guide: Trace, more: Sequence[str] = (),
            awaited: str = "", watch: Callable[[], None] = lambda: None) -> None:
     """Trains until the halt. awaited: a folder in which a save may still be under way."""
     for rank, own in enumerate(guide):
-        files.write(start.folder / files.GUIDE.format(rank), own)
+        write_json(start.folder / files.GUIDE.format(rank), own)
     settings = {**orders.settings, "ranks": [site["ranks"] for site in orders.sites]}
-    env = {"GLOO_SOCKET_IFNAME": "lo", "NCCL_SOCKET_IFNAME": "=lo", **os.environ,
-           "VIADUCT_LOOP": json.dumps(settings)}
-    with running(_command(orders, start, more), env, start.folder / "terminal.txt") as process:
+    variables = {**orders.variables, "VIADUCT_LOOP": json.dumps(settings),
+                 "PYTHONPATH": os.pathsep.join(filter(None, [HOOK, os.environ.get("PYTHONPATH")]))}
+    with starts.under_torchrun(
+            orders, start.folder, [*map(orders.views[0].moved, orders.command), *more], variables,
+            before=["env", f"TORCHELASTIC_RESTART_COUNT={start.folder.name}"]) as process:
         def check() -> None:
             watch()
             if (code := process.poll()) is not None:
-                raise Over(_cause(start, code) if code else "")
+                failure = starts.first_failure(start.folder, code)
+                raise Over(verdicts.cause(*failure) if code else "")
 
         start.await_halt(check)
         listing = None

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from ...console import plain
+from ...common.rehearsal.verdict import Result, counted, summary_of
 from . import compare, lending
 from .compare import Difference, Trace, steps_of
 
@@ -32,7 +32,6 @@ WAYS_OUT = {
     "unknown": "The program must train, save into checkpoint.folder, and then make further steps. "
                "Override worker.args so that it saves early, or wait longer with more --steps.",
 }
-Result = dict[str, Any]
 
 
 class Leg(NamedTuple):
@@ -77,10 +76,6 @@ class Needs(Exception):
     """The verdict depends on this leg, which has not run yet."""
 
 
-def _counted(steps: int) -> str:
-    return f"{steps} step{'s' * (steps != 1)}"
-
-
 def _whole(expected: Leg, found: Leg) -> compare.Comparison:
     """Compares two trainings, and their lengths if one has ended."""
     result = compare.compare(expected.training, found.training)
@@ -105,13 +100,13 @@ class _Judge:
 
     def _says(self, verdict: str, summary: str, difference: Difference | None = None,
               sides: tuple[str, str] = ("under torchrun", "over the sites")) -> Result:
-        result: Result = {"verdict": verdict, "summary": plain(summary)}
+        result: Result = {"verdict": verdict, "summary": summary_of(summary)}
         if difference:
             step, rank, name, expected, found = difference
             result["difference"] = {**difference._asdict(), "rank": self._ranks[rank]}
-            result["summary"] += "".join(f"\n  {plain(line)}" for line in (
-                f"in step {step}, {name}, at rank {self._ranks[rank]}",
-                f"{sides[0]}: {expected}", f"{sides[1]}: {found}"))
+            result["summary"] = summary_of(
+                summary, f"in step {step}, {name}, at rank {self._ranks[rank]}",
+                f"{sides[0]}: {expected}", f"{sides[1]}: {found}")
         if verdict in WAYS_OUT:
             result["way_out"] = WAYS_OUT[verdict]
         return result
@@ -130,7 +125,7 @@ class _Judge:
             if plain.error:
                 return {"failure": plain.error + (f". Over the sites: {sites.error}"
                                                   if plain.error not in sites.error else "")}
-            return self._differs(f"after {_counted(steps_of(sites.first))}, the program fails only "
+            return self._differs(f"after {counted(steps_of(sites.first))}, the program fails only "
                                  f"over the sites: {sites.error}")
         if plain.error:
             if sites.error and steps_of(plain.first) > steps_of(sites.first):
@@ -197,7 +192,7 @@ class _Judge:
             return {**self._says("unknown", f"the program resumes from step {sites.saved}, but "
                                  "its steps could not be compared"), "way_out": "Read the logs."}
         summary = (f"same: after a kill, the program resumes from its save of step {sites.saved}, "
-                   f"and makes {_counted(steps)} as without the kill")
+                   f"and makes {counted(steps)} as without the kill")
         return {**self._says("same", summary), "steps": steps}
 
     def _blame(self, plain: Leg, difference: Difference | None) -> Result | None:
@@ -240,7 +235,7 @@ class _Judge:
         inside = self._leg(INSIDE)
         if not inside.has_kept and not inside.error:
             self.notes.append(f"{key} has kept no call inside in "
-                              f"{_counted(steps_of(inside.first))}, so its effect is unknown")
+                              f"{counted(steps_of(inside.first))}, so its effect is unknown")
             return None
         across = self._leg(ACROSS)
         if across.error:
@@ -252,7 +247,7 @@ class _Judge:
         if found.difference or steps_of(inside.first) != steps_of(across.first):
             return self._says("changed", f"{key} changes the weights", found.difference,
                               ("without it", "with it"))
-        self.notes.append(f"{key} leaves the weights as they are, in {_counted(found.steps)}")
+        self.notes.append(f"{key} leaves the weights as they are, in {counted(found.steps)}")
         return None
 
     def lent_batches(self, is_repeatable: bool) -> Result | None:
@@ -274,12 +269,12 @@ class _Judge:
                     "way_out": "The loss depends on the rank that computes it, or on that rank's "
                                f"earlier micro-batches. Change that, or remove {key}."}
         else:
-            self.notes.append(f"{key} leaves the gradients as they are, in {_counted(found.steps)}")
+            self.notes.append(f"{key} leaves the gradients as they are, in {counted(found.steps)}")
         return None
 
 
 def _no_save(leg: Leg) -> str:
-    steps = _counted(steps_of(leg.first))
+    steps = counted(steps_of(leg.first))
     if leg.has_ended:
         return f"the program ended after {steps}, and no save had a copy before that"
     return f"after {steps}, no save of the program has a copy"

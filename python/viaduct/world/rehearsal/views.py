@@ -13,13 +13,11 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from ...common.rehearsal.files import read_json
+from ...common.rehearsal.orders import Refusal
 from . import files
 
 _PATH = re.compile(r"(?:^|(?<=[=:,{]))/[^:,}]*")
-
-
-class Unprotected(Exception):
-    """The program would reach the user's own files."""
 
 
 class View(NamedTuple):
@@ -59,7 +57,7 @@ class View(NamedTuple):
 
 
 def own_view() -> View:
-    views = files.read(files.leg_folder() / files.VIEWS)
+    views = read_json(files.leg_folder() / files.VIEWS)
     return View(*views.get(os.environ.get("VIADUCT_SITE"), next(iter(views.values()))))
 
 
@@ -88,7 +86,7 @@ def prepare(view: View, folder: str, words: Sequence[str]) -> bool:
         saves.is_relative_to(path) for word in words for path in _PATH.findall(view.moved(word))
         if path.startswith(view.copy))
     if not is_told or (view.from_outside(view.working) / view.moved(folder)).resolve() != saves:
-        raise Unprotected(
+        raise Refusal(
             f"the program would save into {view.saves} itself, because no overlay is possible here."
             " Give it the absolute path of that folder in worker.args and in checkpoint.folder, "
             "or let it save below the working folder")
@@ -106,7 +104,7 @@ def _hide_earlier_saves(view: View, words: Iterable[str]) -> bool:
     if not saves.is_dir() or Path(view.working).is_relative_to(view.saves):
         return False
     if saves.stat().st_dev == os.stat(view.saves).st_dev:
-        raise Unprotected(f"{view.saves} has no overlay")
+        raise Refusal(f"{view.saves} has no overlay")
     named = [Path(os.path.realpath(os.path.join(view.working, word.rpartition("=")[2])))
              for word in words]
     hidden = [path for path in saves.iterdir() if path.suffix != ".py" and not any(
@@ -118,6 +116,6 @@ def _hide_earlier_saves(view: View, words: Iterable[str]) -> bool:
             else:
                 path.unlink()
     except OSError as why:
-        raise Unprotected(f"cannot hide the files in {view.saves} from the program: {why.strerror}."
-                          " Name a new folder in checkpoint.folder and in its arguments") from None
+        raise Refusal(f"cannot hide the files in {view.saves} from the program: {why.strerror}."
+                      " Name a new folder in checkpoint.folder and in its arguments") from None
     return bool(hidden)

@@ -1,50 +1,17 @@
-"""Runs `viaduct run` or torchrun for a leg, and shows how far its ranks are. No torch."""
+"""Shows how far the ranks of a leg are, and waits for their halt. No torch."""
 from __future__ import annotations
 
-import contextlib
-import ctypes
-import signal
-import subprocess
 import time
-from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Callable
 
 from ... import console
+from ...common.rehearsal.files import read_json, write_json
+from ...common.rehearsal.starts import Over
 from . import files
 
 LOOK_S = 0.05
-END_S = 60.0        # ranks get 30 s after SIGTERM
 UNEVEN_S = 60.0     # a rank with fewer steps than the others never comes to the halt
-PR_SET_PDEATHSIG = 1
-
-
-class Over(Exception):
-    """The start has ended before its halt. The text says why it failed, or is empty."""
-
-
-@contextlib.contextmanager
-def running(argv: Sequence[str], env: Mapping[str, str],
-            output: Path) -> Iterator[subprocess.Popen[bytes]]:
-    prctl = ctypes.CDLL(None).prctl
-    with output.open("ab") as file:
-        process = subprocess.Popen(
-            argv, env=env, stdin=subprocess.DEVNULL, stdout=file, stderr=file,
-            preexec_fn=lambda: prctl(PR_SET_PDEATHSIG, signal.SIGTERM))
-    try:
-        yield process
-    finally:
-        console.show_progress("")
-        process.terminate()
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            process.wait(END_S)
-        process.kill()
-        process.wait()
-
-
-def say(text: str) -> None:
-    console.show_progress("")
-    console.say(text)
 
 
 class Start:
@@ -64,11 +31,11 @@ class Start:
         return int(max(each.get("step", 0) for each in self.progress))
 
     def halt_after(self, step: int) -> None:
-        files.write(self.folder / files.HALT, step)
+        write_json(self.folder / files.HALT, step)
 
     def look(self) -> None:
         time.sleep(LOOK_S)
-        progress = [files.read(self.folder / files.PROGRESS.format(rank), {})
+        progress = [read_json(self.folder / files.PROGRESS.format(rank), {})
                     for rank in range(len(self.progress))]
         now_s = time.monotonic()
         if progress != self.progress:

@@ -1,0 +1,1 @@
+"""What `viaduct rehearse` does alike for an own loop and for an unchanged program."""
