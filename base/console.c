@@ -16,7 +16,6 @@ struct stream {
 };
 
 static struct stream output = {.fd = STDOUT_FILENO}, errors = {.fd = STDERR_FILENO};
-static FILE *open_draft;
 
 /* ---- the streams ---- */
 static bool write_all(int fd, const char *bytes, size_t size)
@@ -72,7 +71,7 @@ bool console_guards(const FILE *out)
 {
     if (out == output.file)
         return !output.filter.quotes && !output.is_raw;
-    return out == errors.file || out == open_draft;
+    return out == errors.file;
 }
 
 int console_print(FILE *out, const char *format, va_list arguments)
@@ -98,20 +97,6 @@ void console_list(FILE *out, const char *title, const char *lines)
     (void)fputs(title, out);
     console_lines(out, lines);
     (void)fputc('\n', out);
-}
-
-FILE *console_draft_open(char **text, size_t *size)
-{
-    CHECK(open_draft == NULL);
-    open_draft = open_memstream(text, size);
-    CHECK(open_draft != NULL);
-    return open_draft;
-}
-
-void console_draft_close(FILE *draft)
-{
-    open_draft = NULL;
-    CHECK(fclose(draft) == 0);
 }
 
 /* ---- past the filter ---- */

@@ -21,9 +21,6 @@ void console_quote_stdout(void);
 /* Prints a text whose line breaks are meant. Its writer has made the names in it plain. */
 void console_lines(FILE *out, const char *text);
 void console_list(FILE *out, const char *title, const char *lines); /* and ends the last line */
-/* As open_memstream, for such a text. One draft can be open at a time. */
-FILE *console_draft_open(char **text, size_t *size);
-void console_draft_close(FILE *draft);
 
 /* As fprintf, and the program's literals may hold commands for a terminal. */
 void console_command(FILE *out, const char *format, ...) __attribute__((format(printf, 2, 3)));
