@@ -43,7 +43,8 @@ def test_a_mesh_that_fits_one_site_only_is_not_blamed(workspace):
 
 
 def test_a_trainer(frameworks, workspace):
-    said = against_torchrun(workspace, "ported_framework.py", "trainer gather")
+    said = against_torchrun(workspace, "ported_framework.py", "trainer gather",
+                            accept=["loss_spans_site"])
     assert first_difference(said) == (1, "the loss")
     assert ["all_gather at ported_framework.py:32" in note
             for note in said["notes"]].count(True) == 1, said
