@@ -10,7 +10,7 @@
 #include "base/err.h"
 
 #define VERSIONS_DIR "state/versions"
-#define VERSIONS_FILE "state/version" /* python/viaduct/world/version/pinned.py reads it */
+#define VERSIONS_FILE "state/version" /* python/viaduct/torchrun/version/pinned.py reads it */
 enum { VERSION_TEXT_BYTES = 2000 };
 
 /* Numbers count from 1. 0: none. */
@@ -127,7 +127,7 @@ int version_id_write(const char *site_dir, uint64_t id, struct err *err);
 #define VERSION_PROPOSED "version/proposed" /* to an agent: its site is to check that number */
 #define VERSION_CHECKED "version/checked"   /* from `viaduct join`; text: its objection, or "" */
 #define VERSION_NO_ROOM "version/no-room"   /* from `viaduct join`; text: the error of a write */
-#define VERSION_BATCH "version/batch"       /* python/viaduct/world/parent/progress.py */
+#define VERSION_BATCH "version/batch"       /* python/viaduct/torchrun/parent/progress.py */
 #define VERSION_STEPPED "version/stepped"   /* likewise; `step` is where that start began */
 
 #endif

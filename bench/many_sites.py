@@ -31,8 +31,8 @@ TOPOLOGIES = "mesh", "gateway", "hub"
 QUIET_S = 2.5           # a count needs up to 1.5 s to reach the coordinator
 IDLE_BYTES = 100_000    # in that time; the sites also talk while the program rests
 PYTHON = """#!/bin/sh
-case "$1 $2" in "-m viaduct.world") shift 2 ;; *) exec {python} "$@" ;; esac
-TEST_SITECUSTOMIZE=1 TEST_PASS_SIGNALS=1 exec {python} -m viaduct.world {forking} "$@"
+case "$1 $2" in "-m viaduct.torchrun") shift 2 ;; *) exec {python} "$@" ;; esac
+TEST_SITECUSTOMIZE=1 TEST_PASS_SIGNALS=1 exec {python} -m viaduct.torchrun {forking} "$@"
 """
 
 

@@ -15,7 +15,7 @@
 #include "cli/ckpt_store.h"
 #include "export/export.h"
 
-#define MODULE "viaduct.world.folder.unpacking"
+#define MODULE "viaduct.torchrun.folder.unpacking"
 
 struct unpacking {
     char source[PATH_MAX]; /* a copy, or the folder `ckpt` of a run */

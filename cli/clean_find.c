@@ -236,7 +236,7 @@ static bool has_kept_copy(const char *folder)
     return has;
 }
 
-/* world/folder/files/placing.py makes these folders, and moves the program's files in. */
+/* torchrun/folder/files/placing.py makes these folders, and moves the program's files in. */
 static void offer_moved(const struct clean_subject *s, struct clean_plan *p, const char *path)
 {
     struct stat st;

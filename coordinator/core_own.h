@@ -29,7 +29,7 @@ struct grace {
     struct grace_site site[SITES_LIMIT];
     uint64_t merged_ms, length_ms; /* when the last merge had its quorum, and its grace */
 };
-/* MSG_KEEP carries it as its step, for python/viaduct/world/parent/leader.py. */
+/* MSG_KEEP carries it as its step, for python/viaduct/torchrun/parent/leader.py. */
 enum end_wish { END_NEVER, END_AT_SAVE, END_NOW };
 struct program_end {
     enum end_wish wish;

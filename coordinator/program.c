@@ -4,7 +4,7 @@
 
 #include "base/base.h"
 
-/* python/viaduct/world/sight/names.py */
+/* python/viaduct/torchrun/sight/names.py */
 #define LOSS "viaduct.loss"
 #define LEARNING_RATE "viaduct.lr"
 #define STARTING "viaduct.starting"

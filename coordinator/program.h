@@ -16,7 +16,7 @@ struct program {
     } awaited[SITES_LIMIT];
 };
 
-/* What endangers the result, from python/viaduct/world/parent/alarms.py. An empty text: nothing. */
+/* What endangers the result, from viaduct/torchrun/parent/alarms.py. An empty text: nothing. */
 struct alarms {
     char nan[64], uncopied[200];
     uint64_t nan_step;

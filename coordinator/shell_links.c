@@ -198,7 +198,7 @@ static void on_failed(struct shell *s, const struct member *me, const struct msg
     shell_fail_job(s, who, m->code, err_exit_code(tried ? ERR_JOB : m->code), m->text);
 }
 
-/* python/viaduct/world/parent/life.py sends this kind, which is not for people. */
+/* python/viaduct/torchrun/parent/life.py sends this kind, which is not for people. */
 static void on_notice(struct shell *s, const struct member *me, const struct msg_notice *m)
 {
     if (s->config.torchrun && strcmp(m->kind, "program/ended") == 0)

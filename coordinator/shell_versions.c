@@ -8,7 +8,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-/* The program has ended with 0, without a step and without its save (world/parent/finished.py). */
+/* The program has ended with 0, without a step and without its save (parent/finished.py). */
 #define VERSION_UNTRAINED "version/untrained"
 
 int shell_versions_open(struct shell *s, struct err *err)

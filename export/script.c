@@ -144,7 +144,7 @@ static void add_wishes(const struct job_spec *spec, struct page *p)
              schemes[q->scheme], q->bits, job_calibration_name(q->calibration), q->images);
 }
 
-/* For python/viaduct/world/export/edits.py and one_process.py. Other arguments may be secrets. */
+/* For viaduct/torchrun/export/edits.py and one_process.py. Other arguments may be secrets. */
 static void add_for_edits(const struct stage *s, struct page *p)
 {
     const struct job_worker *w = &s->job.spec.worker;
@@ -242,8 +242,9 @@ static void become(const struct worker_command *c, pid_t stage, bool is_trial)
 static int command_for_saved(struct job_worker w, bool tries_recovery, struct worker_command *c,
                              struct err *err)
 {
-    const char *args[] = {"-c", tries_recovery ? PYTHON_MAIN("viaduct.shrink.saved", "trial")
-                                               : PYTHON_MAIN("viaduct.world.export.stage", "main")};
+    const char *args[] = {"-c", tries_recovery
+                                    ? PYTHON_MAIN("viaduct.shrink.saved", "trial")
+                                    : PYTHON_MAIN("viaduct.torchrun.export.stage", "main")};
     char *python;
     TRY(job_worker_python(&w, &python, err));
     w.program = python;

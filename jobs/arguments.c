@@ -83,7 +83,7 @@ static void resolve(const char *base, const char *path, size_t bytes, char out[P
     }
 }
 
-/* The rule of python/viaduct/world/folder/saves/resume.py. */
+/* The rule of python/viaduct/torchrun/folder/saves/resume.py. */
 static bool begins_with_folder(const struct job_spec *s, const char *path)
 {
     enum { DEPTH_MAX = 32 };

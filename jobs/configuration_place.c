@@ -10,7 +10,7 @@
 
 #include "jobs/travel.h"
 
-#define RECEIVED_FILE ".viaduct-received" /* also in python/viaduct/world/version/pinned.py */
+#define RECEIVED_FILE ".viaduct-received" /* also in python/viaduct/torchrun/version/pinned.py */
 #define MODULES_FILE "state/modules"
 #define RECEIVED_BYTES (16U << 20)
 #define HEX_BYTES ((size_t)2 * SHA256_BYTES)
@@ -243,7 +243,7 @@ void pack_list_code(struct reader image, const char *folder, FILE *tell)
                 err.text);
 }
 
-/* The ranks import these in place of the site's own: python/viaduct/world/version/pinned.py. */
+/* The ranks import these in place of the site's own: python/viaduct/torchrun/version/pinned.py. */
 static int keep_modules(struct reader image, const char *dir, struct err *err)
 {
     char path[PATH_BYTES];

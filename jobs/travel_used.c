@@ -460,7 +460,7 @@ static void add_python_path(struct search *s, const char *list)
     }
 }
 
-/* python/viaduct/world/export/sent_script.py prefers the copy beside the script. */
+/* python/viaduct/torchrun/export/sent_script.py prefers the copy beside the script. */
 static void add_export_script(struct search *s, const char *file)
 {
     char path[PATH_MAX], real[PATH_MAX];

@@ -1,5 +1,5 @@
 /* The modules that a version's ranks have imported from outside its snapshot. Their copies lie in
- * one folder, each below its whole path (python/viaduct/world/version/imported.py). */
+ * one folder, each below its whole path (python/viaduct/torchrun/version/imported.py). */
 #include <dirent.h>
 #include <limits.h>
 #include <stdlib.h>

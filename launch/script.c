@@ -67,8 +67,8 @@ static void add_own_files(const struct job_worker *w, struct worker_command *c)
                                             "../lib64/libviaduct.so.1",
                                             NULL};
     static const char *const packages[] = {"python", "../lib/viaduct/python", NULL};
-    static const char *const hooks[] = {"python/viaduct/world/entry/hook",
-                                        "../lib/viaduct/python/viaduct/world/entry/hook",
+    static const char *const hooks[] = {"python/viaduct/torchrun/entry/hook",
+                                        "../lib/viaduct/python/viaduct/torchrun/entry/hook",
                                         "../../world/entry/hook", /* in a wheel */
                                         NULL};
     char own[PATH_MAX];
@@ -150,7 +150,7 @@ int worker_command(const struct job_worker *w, struct worker_command *out, struc
     CHECK(out->argv != NULL);
     if (w->own_loop && w->own_loop->torchrun) { /* the parent, which starts the program */
         out->argv[n++] = "-m";
-        out->argv[n++] = "viaduct.world";
+        out->argv[n++] = "viaduct.torchrun";
     } else if (w->own_loop && job_recovers_saved(w->own_loop)) { /* it never starts the program */
         out->argv[n++] = "-c";
         out->argv[n++] = PYTHON_MAIN("viaduct.shrink.saved", "main");

@@ -43,7 +43,7 @@ static void print_text(FILE *f, const char *before, const char *text)
     fputs(text ? "\"" : "", f);
 }
 
-/* For python/viaduct/world/export/outlook.py and first_save.py. */
+/* For python/viaduct/torchrun/export/outlook.py and first_save.py. */
 static void print_export(FILE *f, const struct job_spec *s)
 {
     const char *formats[SCRIPT_FORMATS];
@@ -59,7 +59,7 @@ static void print_export(FILE *f, const struct job_spec *s)
     fputc('}', f);
 }
 
-/* For python/viaduct/world/parent/rounds.py. */
+/* For python/viaduct/torchrun/parent/rounds.py. */
 static void print_connections(FILE *f, const struct job_spec *s)
 {
     uint32_t public_sites = 0;
@@ -73,7 +73,7 @@ static void print_connections(FILE *f, const struct job_spec *s)
     fprintf(f, "], \"public_sites\": %u}", public_sites);
 }
 
-/* For python/viaduct/world/folder/files/rules.py. */
+/* For python/viaduct/torchrun/folder/files/rules.py. */
 static void print_patterns(FILE *f, const char *name, const struct job_patterns *p)
 {
     if (p->count)
@@ -83,7 +83,7 @@ static void print_patterns(FILE *f, const char *name, const struct job_patterns 
     fputs(p->count ? "]" : "", f);
 }
 
-/* For python/viaduct/world/shares/wishes.py. A site without ranks has the share 0. */
+/* For python/viaduct/torchrun/lending/wishes.py. A site without ranks has the share 0. */
 static void print_lend(FILE *f, const struct job_spec *s)
 {
     const struct job_lend *lend = &s->between.lend;
@@ -98,7 +98,7 @@ static void print_lend(FILE *f, const struct job_spec *s)
     fputs("]}", f);
 }
 
-/* For python/viaduct/world/parent/life.py, which holds a program that has sent such a notice. */
+/* For python/viaduct/torchrun/parent/life.py, which holds a program that has sent such a notice. */
 static void print_stops(FILE *f, const struct job_spec *s)
 {
     const char *before = "";

@@ -1,5 +1,5 @@
 /* Keeps the program and Viaduct from using one name at once, which matters most on a file system
- * like NFS. world/folder/files/cached.py has the reasons.
+ * like NFS. torchrun/folder/files/cached.py has the reasons.
  *
  * It reports to the keeper that a placeholder, or any file on NFS, loses its name. On NFS it
  * also opens the directory before it believes a placeholder, because NFS shows a socket from its

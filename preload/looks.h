@@ -2,7 +2,7 @@
 #ifndef VIADUCT_PRELOAD_LOOKS_H
 #define VIADUCT_PRELOAD_LOOKS_H
 
-/* The first words of the node's board; python/viaduct/world/folder/live/board.py has them all. */
+/* The first words of the node's board; viaduct/torchrun/folder/live/board.py has them all. */
 enum board_word { HAS_DOUBTS, HOLDS_NAMES, BOARD_WORDS };
 bool board_has(enum board_word index);
 

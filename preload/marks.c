@@ -1,5 +1,5 @@
 /* Marks the code and the configuration files that the program itself changes, so that its ranks
- * read them from the disk. python/viaduct/world/version/written.py reads the marks.
+ * read them from the disk. python/viaduct/torchrun/version/written.py reads the marks.
  *
  * A mark is $VIADUCT_WRITTEN/PATH, and is made only if its directory exists. An open also puts a
  * link to the file into $VIADUCT_PINNED-opened. */

@@ -1,5 +1,5 @@
 /* Gives a folder's entries the order that they have at the site of rank 0.
- * python/viaduct/world/equal/listings.py answers. That site itself has no such socket. */
+ * python/viaduct/torchrun/equal/listings.py answers. That site itself has no such socket. */
 #include "preload/preload.h"
 
 #include <stdatomic.h>

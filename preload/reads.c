@@ -1,6 +1,6 @@
 /* Records once per path what the program reads, writes, and looks for in vain.
  * A file that has changed gets another record at its next read.
- * python/viaduct/common/traces.py makes the two files, and world/equal/trace.py reads them.
+ * python/viaduct/common/traces.py makes the two files, and torchrun/equal/trace.py reads them.
  *
  * A record is `USE TIME PATH` in $VIADUCT_READS. The shared table $VIADUCT_READS_SEEN has the time
  * of the last use. */

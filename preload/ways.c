@@ -1,5 +1,5 @@
 /* Notes how a file was opened for writing, so that the keeper finds what only one disk can order.
- * python/viaduct/world/folder/live/ways.py reads the table.
+ * python/viaduct/torchrun/folder/live/ways.py reads the table.
  *
  * Word `INODE % 65536` of `appends` holds the inode if its last open for writing had `O_APPEND`.
  * The word 65,536 places later holds `INODE / 65536` in its upper half, and the way in its lower

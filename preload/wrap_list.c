@@ -11,7 +11,7 @@ typedef int (*entry_order)(const struct dirent **, const struct dirent **);
 /* Viaduct's reads and arrivals can make NFS keep a file under a name of this form. */
 #define NFS_PREFIX ".nfs"
 #define NFS_NAME_BYTES 28
-#define SIGN_PREFIX ".viaduct-run-" /* python/viaduct/world/folder/exchange/neighbours.py */
+#define SIGN_PREFIX ".viaduct-run-" /* python/viaduct/torchrun/folder/exchange/neighbours.py */
 
 static bool is_hidden(const char *name)
 {

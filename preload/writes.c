@@ -1,5 +1,5 @@
 /* Tells the rank which of its threads and processes write into the folder.
- * python/viaduct/world/folder/program/writes.py reads these records. */
+ * python/viaduct/torchrun/folder/program/writes.py reads these records. */
 #include "preload/looks.h"
 #include "preload/preload.h"
 

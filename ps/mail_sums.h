@@ -1,7 +1,7 @@
 /* Adds up the addends that ranks at several sites send under one key. No I/O.
  *
  * An addend of ENCODING_FLOAT32 is its values. Any other is a list of spans, as
- * python/viaduct/world/gradients/codec.py writes it. The sum has the form of its addends. */
+ * python/viaduct/torchrun/gradients/codec.py writes it. The sum has the form of its addends. */
 #ifndef VIADUCT_PS_MAIL_SUMS_H
 #define VIADUCT_PS_MAIL_SUMS_H
 

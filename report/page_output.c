@@ -12,7 +12,7 @@
 #include "base/security/mask.h"
 #include "report/whole.h"
 
-#define STACK_PREFIX "viaduct: stack: " /* python/viaduct/world/sight/stacks.py */
+#define STACK_PREFIX "viaduct: stack: " /* python/viaduct/torchrun/sight/stacks.py */
 #define RANK_PREFIX "worker "           /* of `who` in a restart */
 
 enum { TAIL_BYTES = 1 << 16, LINES_SHOWN = 30, LINE_BYTES = 400, RANK_BYTES = 8000 };

@@ -14,7 +14,7 @@
 #include "base/rows.h"
 #include "base/security/mask.h"
 
-#define STACK_PREFIX "viaduct: stack: " /* python/viaduct/world/sight/stacks.py */
+#define STACK_PREFIX "viaduct: stack: " /* python/viaduct/torchrun/sight/stacks.py */
 
 enum { CHUNK_BYTES = 2048, FOLLOW_MS = 50, BACKLOG_BYTES = 1 << 20, KEPT_BYTES = 1 << 16 };
 enum { LAST_WAIT_MS = 2000 };

@@ -39,7 +39,7 @@ static int run_python(const struct origin *o, const char *run_dir, const struct 
     TRY(worker_command(&(struct job_worker){.program = "viaduct.py"}, &c, err));
     char *settings = launch_settings(spec);
     const char *const argv[] = {"env",     variable, "PYTHONSAFEPATH=1",
-                                c.program, "-m",     "viaduct.world.folder.start.going_back",
+                                c.program, "-m",     "viaduct.torchrun.folder.start.going_back",
                                 folder,    o->given, generation,
                                 settings,  draft,    NULL};
     int rc = command_run_with(argv, c.env, PROGRAM_ASKS, MAKING_MS, out, sizeof out, &why);

@@ -1,5 +1,5 @@
 /* `--from` for a new run with a hub. A hub holds no copies, so the checkpoint lies at a site, and
- * the request travels with the run's version (python/viaduct/world/folder/start/asked_back.py). */
+ * the request travels with the run's version (viaduct/torchrun/folder/start/asked_back.py). */
 #include <stdlib.h>
 #include <string.h>
 #include <unistd.h>

@@ -10,7 +10,7 @@
 #include "base/base.h"
 #include "launch/launch.h"
 
-#define SPARE_NAME "viaduct-spare" /* python/viaduct/world/entry/spare.py */
+#define SPARE_NAME "viaduct-spare" /* python/viaduct/torchrun/entry/spare.py */
 
 enum { ROUNDS_MAX = 50, ROUND_NS = 10000000 }; /* one in a call that hangs never ends */
 

@@ -10,7 +10,7 @@
 
 #include "report/report.h"
 
-/* python/viaduct/world/parent/member.py reads the file. */
+/* python/viaduct/torchrun/parent/member.py reads the file. */
 void preemption_note_signal(const char *run_dir, int signo, int64_t left_s)
 {
     char path[PATH_MAX];

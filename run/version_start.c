@@ -154,7 +154,7 @@ int version_ask_back(struct version_start *v, const char *dir, const struct job_
     return 0;
 }
 
-/* For world/folder/start/asked_back.py. The next resume of a person ends the request. */
+/* For torchrun/folder/start/asked_back.py. The next resume of a person ends the request. */
 static int write_back(const struct version_start *v, const char *dir, struct err *err)
 {
     char *text = NULL;

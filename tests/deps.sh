@@ -22,7 +22,7 @@ wanted="$build"
  qemu-system-x86 busybox-static cpio kmod nftables user-mode-linux e2fsprogs
  runc containernetworking-plugins"
 # What tests skip without, each line by itself; none of it is run as a service: shells and readers of man pages (tests/e2e/manual.py), a Slurm (slurm.py), a
-# Prometheus (metrics.py), systemd-analyze (packaging.py), exFAT (filesystems.py), musl (tests/world/test_version_writes.py). Only a user who is not root may lack them.
+# Prometheus (metrics.py), systemd-analyze (packaging.py), exFAT (filesystems.py), musl (tests/torchrun/test_version_writes.py). Only a user who is not root may lack them.
 optional=()
 [ "${1:-build}" = test ] && optional+=("zsh fish" "mandoc groff-base" "musl-tools")
 [ "${1:-build}" = test ] && [ "$(id -u)" -eq 0 ] && optional+=("slurmctld slurmd slurm-client slurm-wlm-basic-plugins munge" "prometheus python3-yaml" "systemd" "openssh-server" "exfatprogs exfat-fuse")

@@ -95,7 +95,7 @@ only_in '\bconsole_(raw|data)\(' 'base/console\.[ch]|cli/(top|slurm_verbs)\.c|ru
 only_in '\bconsole_(lines|list)\(|\bfwrite\(.*std(out|err)\)' \
     'base/console\.[ch]|cli/(access_verbs|clean_verb|init_verb|rehearsal/(drill_train|rehearse_verb))\.c|run/(kubernetes|resume)\.c' $sources
 only_in '(^|[^.\w_a-z])print\(|sys\.std(out|err)\.(write|buffer)' 'python/viaduct/serve/processes\.py' \
-    $(find python/viaduct/{compress,serve,world/export,world/rehearsal,loop/rehearsal,common/rehearsal} python/viaduct/export.py -name '*.py' 2>/dev/null)
+    $(find python/viaduct/{compress,serve,torchrun/export,torchrun/rehearsal,loop/rehearsal,common/rehearsal} python/viaduct/export.py -name '*.py' 2>/dev/null)
 
 # ---- 4. the layout of C files. Versions of clang-format differ, so only 22 counts ----
 c_files=$(sources_in $folders tests)

@@ -31,7 +31,7 @@ SOAK := $(SIM_CAMPAIGN) $B/% tests/unit/% tests/fuzz/% tests/mixed/% tests/oracl
 
 # ---- `make check-release`: the unchanged program, and the test cluster ----
 # New work goes into that mode. So a file of tests/long belongs here unless a list names it.
-RELEASE := tests/long/% tests/cluster/% tests/world/test_folder_live.py
+RELEASE := tests/long/% tests/cluster/% tests/torchrun/test_folder_live.py
 OTHER_MODES := $(patsubst %,tests/long/%.sh,accuracy bits heartbeats) \
     $(patsubst %,tests/long/test_%.py,cloud_sites compress_ways hf_adapters_more host_keys \
     hub_faults lightning_runs long_waits more_endings mpi_layouts overlap_faults own_mpi_join \

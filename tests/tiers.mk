@@ -5,7 +5,7 @@
 # The units, and runs with kills: with lanes, with an own loop, and of an unchanged program.
 # They need only the release build and PyTorch.
 QUICK := $(UNITS) $(PYTHON_UNITS) tests/e2e/cli.sh tests/e2e/kills.sh \
-    tests/loop/test_own_loop.py tests/world/test_life.py tests/world/test_folder_runs.py
+    tests/loop/test_own_loop.py tests/torchrun/test_life.py tests/torchrun/test_folder_runs.py
 
 # ---- `make test-all`: what CI has no time for ----
 # CI runs these units without a sanitizer, and whole runs with both sanitizers.

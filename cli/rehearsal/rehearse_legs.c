@@ -100,7 +100,7 @@ static int call_python(const struct rehearsal *r, const struct rehearsal_sites *
     c.torchrun[0] = NULL; /* it is no rank */
     snprintf(path, sizeof path, "%s/orders.json", r->folder);
     const char *const argv[] = {
-        "-m", r->job->spec.torchrun ? "viaduct.world.rehearsal" : "viaduct.loop.rehearsal", path,
+        "-m", r->job->spec.torchrun ? "viaduct.torchrun.rehearsal" : "viaduct.loop.rehearsal", path,
         NULL};
     int rc = write_orders(r, sites, &c, orders, path, err);
     if (rc == 0)

@@ -97,7 +97,7 @@ def join(model: "torch.nn.Module", *, state: Optional[Mapping[str, object]] = No
         ```
     """
     if _UNCHANGED:
-        from .world.entry.start import refuse_join
+        from .torchrun.entry.start import refuse_join
         refuse_join()
     _release_guard()
     from .loop.joining import join as join_loop
@@ -116,7 +116,7 @@ def mesh() -> DeviceMesh:
         fully_shard(model, mesh=viaduct.mesh())
         ```
     """
-    from .world.gradients.mesh import over_sites
+    from .torchrun.gradients.mesh import over_sites
     return over_sites()
 
 

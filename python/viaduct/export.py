@@ -1,7 +1,7 @@
 """Exports the model of a script, or the one that an unchanged program has saved.
 
 The stage (export/script.c) says in a JSON file what it wants, publishes the files and writes the
-report. loop/phases/export.py and world/export/ bring the model and its data, and compress/ makes
+report. loop/phases/export.py and torchrun/export/ bring the model and its data, and compress/ makes
 the files and judges them.
 """
 from __future__ import annotations

@@ -127,7 +127,7 @@ def _pinned_texts(site_dir: str) -> dict[str, bytes]:
     """A joined site may have an older checkout, in place of which the ranks import these."""
     if not os.path.exists(path := f"{site_dir}/state/modules"):
         return {}
-    from .world.version.pinned import unpack
+    from .torchrun.version.pinned import unpack
 
     with open(path, "rb") as file:
         return {os.path.abspath(name): text for name, _, text in unpack(file.read())}

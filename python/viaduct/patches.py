@@ -1,6 +1,6 @@
 """Viaduct changes nothing in PyTorch or a framework, except for the names in this table.
 
-tests/world/test_patches.py checks that each row names a test, and that no other module patches.
+tests/torchrun/test_patches.py checks that each row names a test, and that no other module patches.
 """
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ SIZES_OF_FRAMEWORKS = (
 RANKS_OF_LIGHTNING = tuple(f"{package}.utilities.rank_zero:rank_zero_only.rank"
                            for package in _FABRICS)
 _OF_SITE = "loop/test_site_only.py::test_each_way_to_reach_one_site_is_named"
-_OF_FRAMEWORKS = "world/test_stops_frameworks.py::test_a_site_leaves_and_returns"
+_OF_FRAMEWORKS = "torchrun/test_stops_frameworks.py::test_a_site_leaves_and_returns"
 _OF_LOOP = "long/test_rehearse_torchrun_runs.py::test_a_short_port_is_found"
 _OF_TRAINER = "long/test_rehearse_torchrun_runs.py::test_a_trainer"
 
@@ -74,55 +74,55 @@ PATCHES: dict[str, Patch] = {
         ("builtins:open", "io:open", "io:open_code", "tokenize:_builtin_open",
          "importlib.machinery:SourceFileLoader.get_code"),
         Patch("the program reads the files of the run's version",
-              "world/test_versions.py::test_a_program_reads_its_version")),
+              "torchrun/test_versions.py::test_a_program_reads_its_version")),
     **dict.fromkeys(
         ("os:system", "subprocess:Popen.__init__", "subprocess:Popen.wait",
          "subprocess:Popen.poll"),
         Patch("what a tool of the program writes is no edit",
-              "world/test_version_writes.py::test_any_tool_writes_for_the_program")),
+              "torchrun/test_version_writes.py::test_any_tool_writes_for_the_program")),
     # ---- parallel: torchrun, groups ----
     "torch.distributed.distributed_c10d:_new_process_group_helper": Patch(
         "a group over several sites is Viaduct's, whatever the backend's name",
-        "world/test_groups.py::test_calls"),
+        "torchrun/test_groups.py::test_calls"),
     "torch.distributed.distributed_c10d:_maybe_attach_flight_recorder": Patch(
         "it records only PyTorch's own groups, with ranks of the world",
-        "world/test_groups.py::test_calls"),
+        "torchrun/test_groups.py::test_calls"),
     "torch.distributed.rendezvous:_rendezvous_helper": Patch(
-        "every init_method leads to rank 0's store", "world/test_groups.py::test_calls"),
+        "every init_method leads to rank 0's store", "torchrun/test_groups.py::test_calls"),
     "torch.distributed:TCPStore.__init__": Patch(
         "MASTER_ADDR leads to rank 0 from every site; a server listens only on the site's address",
-        "world/test_groups.py::test_calls"),
+        "torchrun/test_groups.py::test_calls"),
     **{f"torch._C._distributed_c10d:{name}.__init__": Patch(
-        "refuses a group that would bypass Viaduct", "world/test_groups.py::test_bypass")
+        "refuses a group that would bypass Viaduct", "torchrun/test_groups.py::test_bypass")
        for name in BACKENDS},
-    "torch.distributed.rpc:init_rpc": Patch("likewise", "world/test_groups.py::test_bypass"),
+    "torch.distributed.rpc:init_rpc": Patch("likewise", "torchrun/test_groups.py::test_bypass"),
     **dict.fromkeys(FILE_STORE_READS, Patch(
-        "tells that it stays at its site", "world/test_groups.py::test_bypass")),
+        "tells that it stays at its site", "torchrun/test_groups.py::test_bypass")),
     **dict.fromkeys(STORE_WAITS, Patch(
         "does not time out while a rank waits for a file",
-        "world/test_limits.py::test_the_timeouts_of_pytorch")),
+        "torchrun/test_limits.py::test_the_timeouts_of_pytorch")),
     "os:_exit": Patch(
         "delivers the rank's last messages first, and sees its code",
-        "world/test_groups.py::test_sudden_exit"),
+        "torchrun/test_groups.py::test_sudden_exit"),
     **dict.fromkeys((*REMOVALS, *RENAMES), Patch(
         "only on request: succeeds if another site has done the same already",
-        "world/test_folder_owner.py::test_each_node_removes_the_same_save")),
+        "torchrun/test_folder_owner.py::test_each_node_removes_the_same_save")),
     **dict.fromkeys(
         ("threading:Thread.start", "concurrent.futures.thread:ThreadPoolExecutor.submit",
          "multiprocessing.process:BaseProcess.start"),
         Patch("a save in the background is finished when its job ends; likewise for Popen",
-              "world/test_folder_savers.py::test_a_save_counts_when_its_job_has_ended")),
+              "torchrun/test_folder_savers.py::test_a_save_counts_when_its_job_has_ended")),
     "sys:exit": Patch("tells a caught error from the answer of a shell's condition",
-                      "world/test_stops.py::test_a_condition_may_skip_the_training"),
+                      "torchrun/test_stops.py::test_a_condition_may_skip_the_training"),
     **dict.fromkeys(("torch:Future.then", "torch:Future.add_done_callback"), Patch(
         "a collective in a callback is matched by the call that it follows",
-        "world/test_collectives.py::test_calls_in_callbacks_match_in_any_order")),
+        "torchrun/test_collectives.py::test_calls_in_callbacks_match_in_any_order")),
     "torch.distributed:ProcessGroup.recv": Patch(
         "orders a call of another group in such a callback, as all GROUP_METHODS do; like "
         "send, counts a step's bytes inside the site",
-        "world/test_groups.py::test_calls"),
+        "torchrun/test_groups.py::test_calls"),
     "torch.distributed.distributed_c10d:_set_pg_timeout": Patch(
-        "reaches a group over several sites", "world/test_groups.py::test_calls"),
+        "reaches a group over several sites", "torchrun/test_groups.py::test_calls"),
     **{f"torch.distributed{module}:batch_isend_irecv": Patch(
         "the calls with neighbours inside the site become one batch of NCCL",
         "simgpu/test_world_runs.py::test_all_ranks_carry_the_load")
@@ -132,7 +132,7 @@ PATCHES: dict[str, Patch] = {
         "simgpu/test_world_runs.py::test_fsdp_goes_on_while_its_sums_cross"),
     **dict.fromkeys(("torch._C:_cuda_synchronize", "torch._C:_accelerator_synchronizeDevice"),
                     Patch("waits for open calls on the device, as it does for NCCL's",
-                          "world/test_collectives.py::test_a_device_has_the_order_of_nccl")),
+                          "torchrun/test_collectives.py::test_a_device_has_the_order_of_nccl")),
     **dict.fromkeys(("torch.cuda.graphs:CUDAGraph.capture_begin",
                      "torch.accelerator.graphs:Graph.capture_begin"), Patch(
         "waits for open calls on the device, and for the callbacks of their futures",
@@ -141,15 +141,15 @@ PATCHES: dict[str, Patch] = {
     # ---- parallel: torchrun, tools that start ranks ----
     "torch.distributed.launcher.api:launch_agent": Patch(
         "torchrun starts only this rank",
-        "world/test_entry_tools.py::test_torchrun_starts_one_rank"),
+        "torchrun/test_entry_tools.py::test_torchrun_starts_one_rank"),
     **dict.fromkeys(("accelerate.utils.launch:prepare_simple_launcher_cmd_env",
                      "accelerate.utils.launch:prepare_multi_gpu_env",
                      "accelerate.utils.launch:prepare_deepspeed_cmd_env"), Patch(
         "`accelerate launch` keeps this rank's variables, and calls no other machine",
-        "world/test_entry_tools.py::test_accelerate_keeps_its_settings")),
+        "torchrun/test_entry_tools.py::test_accelerate_keeps_its_settings")),
     "accelerate.accelerator:Accelerator.prepare_model": Patch(
         "tells when Accelerate ignores the other ranks",
-        "world/test_entry_tools.py::test_accelerate_that_counts_one_process_gets_a_notice"),
+        "torchrun/test_entry_tools.py::test_accelerate_that_counts_one_process_gets_a_notice"),
     "accelerate.state:PartialState.__init__": Patch(
         "`trl` makes no process group before it starts its script",
         "public/test_public.py::test_the_command_of_trl_through_a_kill"),
@@ -158,13 +158,13 @@ PATCHES: dict[str, Patch] = {
         "long/test_world_tools.py::test_deepspeed_starts_one_rank"),
     "torch.utils.data.distributed:DistributedSampler.__init__": Patch(
         "tells when a program takes LOCAL_RANK for its share of the samples; compares their number",
-        "world/test_entry_tools.py::test_a_sampler_for_the_local_rank_gets_a_notice"),
+        "torchrun/test_entry_tools.py::test_a_sampler_for_the_local_rank_gets_a_notice"),
     **dict.fromkeys(LIGHTNING_DEVICES, Patch(
         "`devices` counts the GPUs of all sites",
-        "world/test_entry_tools.py::test_lightning_counts_the_devices_of_all_sites")),
+        "torchrun/test_entry_tools.py::test_lightning_counts_the_devices_of_all_sites")),
     **dict.fromkeys(LIGHTNING_CHECKS, Patch(
         "names the right `devices` and `num_nodes`, and ends the run without a restart",
-        "world/test_entry_tools.py::test_lightning_is_told_which_arguments_to_change")),
+        "torchrun/test_entry_tools.py::test_lightning_is_told_which_arguments_to_change")),
 
     # ---- parallel: torchrun, what the program logs ----
     # They only watch.
@@ -178,37 +178,37 @@ PATCHES: dict[str, Patch] = {
            "convert_tensors_to_scalars")},
     **dict.fromkeys(TENSORBOARD_WRITERS, Patch(
         "sees a scalar", "long/test_sight_runs.py::test_tensorboard")),
-    WANDB_HISTORY: Patch("sees the numbers of wandb.log", "world/test_sight.py::test_wandb"),
+    WANDB_HISTORY: Patch("sees the numbers of wandb.log", "torchrun/test_sight.py::test_wandb"),
 
     # ---- parallel: torchrun, the program's folder ----
     "torch.autograd:backward": Patch(
         "finds the steps of a program that has no optimizer, and lets a signal handler exit",
-        "world/test_folder_runs.py::test_a_lone_program_without_group_and_optimizer"),
+        "torchrun/test_folder_runs.py::test_a_lone_program_without_group_and_optimizer"),
     "torch.serialization:_open_zipfile_writer": Patch(
         "sees a save outside the folder, and records the model of one inside",
-        "world/test_folder_runs.py::test_a_wrong_folder"),
+        "torchrun/test_folder_runs.py::test_a_wrong_folder"),
     **dict.fromkeys((f"peft.tuners.tuners_utils:BaseTuner.{name}"
                      for name in ("merge_adapter", "unmerge_adapter")), Patch(
         "records frozen weights before merges round them",
         "long/test_adapter_matrix.py::test_a_merge_passes_if_it_is_undone")),
     "safetensors.torch:save_file": Patch(
         "keeps a rehearsal that runs in a copy from the user's own files",
-        "world/test_rehearsal.py::test_the_guard_refuses_each_change_and_no_read"),
+        "torchrun/test_rehearsal.py::test_the_guard_refuses_each_change_and_no_read"),
     **dict.fromkeys(("torch.serialization:_save", "torch.serialization:_legacy_save",
                      "torch.distributed.checkpoint.filesystem:FileSystem.create_stream"), Patch(
         "sees what a rank saves, and where",
-        "world/test_saves_elsewhere.py::test_a_part_of_a_save_is_named")),
+        "torchrun/test_saves_elsewhere.py::test_a_part_of_a_save_is_named")),
     **dict.fromkeys(("safetensors.torch:serialize_file", "safetensors.numpy:serialize_file"), Patch(
         "leads another site's path into the folder; with torch, also sees a rank's saves",
-        "world/test_folder_tools.py::test_safetensors_saves_at_the_path_of_another_site")),
+        "torchrun/test_folder_tools.py::test_safetensors_saves_at_the_path_of_another_site")),
 
     # ---- parallel: torchrun, saves on request ----
     **dict.fromkeys(("signal:signal", "signal:getsignal"), Patch(
         "chooses when a handler runs, and sees whether its save is whole",
-        "world/test_stops.py::test_which_save_of_a_handler_counts")),
+        "torchrun/test_stops.py::test_which_save_of_a_handler_counts")),
     "signal:set_wakeup_fd": Patch(
         "sees that an event loop gets each signal at once",
-        "world/test_handlers.py::test_only_a_handler_that_cannot_wait_needs_the_sites_in_step"),
+        "torchrun/test_handlers.py::test_only_a_handler_that_cannot_wait_needs_the_sites_in_step"),
     "torch.utils.data._utils.signal_handling:_set_worker_signal_handlers": Patch(
         "a loader process outlasts a signal to all processes", _OF_FRAMEWORKS),
     **dict.fromkeys(("transformers.training_args:TrainingArguments.__post_init__",
@@ -220,45 +220,45 @@ PATCHES: dict[str, Patch] = {
     # ---- parallel: torchrun, a changed learning rate ----
     **{f"torch.optim.optimizer:Optimizer.{name}": Patch(
         "sees the rate before and after a load",
-        "world/test_rates.py::test_a_loop_that_keeps_the_old_rate")
+        "torchrun/test_rates.py::test_a_loop_that_keeps_the_old_rate")
        for name in ("add_param_group", "load_state_dict")},
 
     # ---- parallel: torchrun, codecs and local steps ----
     "torch.nn.parallel.distributed:DistributedDataParallel._ddp_init_helper": Patch(
-        "gives DDP a hook that announces its buckets", "world/test_gradients.py::test_codec"),
+        "gives DDP a hook that announces its buckets", "torchrun/test_gradients.py::test_codec"),
     "torch.distributed:_register_comm_hook": Patch(
-        "that hook calls the program's", "world/test_gradients.py::test_codec"),
+        "that hook calls the program's", "torchrun/test_gradients.py::test_codec"),
     "torch.nn.parallel.distributed:DistributedDataParallel._register_builtin_comm_hook": Patch(
-        "likewise", "world/test_gradients.py::test_codec"),
+        "likewise", "torchrun/test_gradients.py::test_codec"),
     "torch.nn.parallel.distributed:DistributedDataParallel._pre_forward": Patch(
-        "ends a round that is due", "world/test_gradients.py::test_local_steps"),
+        "ends a round that is due", "torchrun/test_gradients.py::test_local_steps"),
     "torch.nn.parallel.distributed:DistributedDataParallel.__init__": Patch(
-        "merges a model that is wrapped again", "world/test_gradients.py::test_local_steps"),
+        "merges a model that is wrapped again", "torchrun/test_gradients.py::test_local_steps"),
     "torch.nn.parallel.distributed:DistributedDataParallel._distributed_broadcast_coalesced": Patch(
-        "buffers cross once in a round", "world/test_gradients.py::test_local_steps"),
+        "buffers cross once in a round", "torchrun/test_gradients.py::test_local_steps"),
     "torch.distributed.fsdp._fully_shard._fsdp_state:FSDPState._root_pre_forward": Patch(
-        "finds the replicas, and ends a round", "world/test_gradients.py::test_fsdp"),
+        "finds the replicas, and ends a round", "torchrun/test_gradients.py::test_fsdp"),
     "torch.distributed.fsdp._fully_shard._fsdp_param_group:FSDPParamGroup.post_backward": Patch(
         "announces the sum over the replicas, and defers the wait for it",
-        "world/test_gradients.py::test_fsdp"),
+        "torchrun/test_gradients.py::test_fsdp"),
     "torch.nn.modules.module:Module.state_dict": Patch(
         "a save gets merged weights; an own loop saves no untrained ones between two loops",
-        "world/test_gradients.py::test_local_steps"),
+        "torchrun/test_gradients.py::test_local_steps"),
     "torch.nn.modules.module:Module.named_parameters": Patch(
-        "so does code behind the training loop", "world/test_gradients.py::test_local_steps"),
+        "so does code behind the training loop", "torchrun/test_gradients.py::test_local_steps"),
     "torch.nn.parameter:Parameter.__deepcopy__": Patch(
-        "so does a copy of the model", "world/test_gradients.py::test_local_steps"),
+        "so does a copy of the model", "torchrun/test_gradients.py::test_local_steps"),
     "torch.distributed.distributed_c10d:_update_default_pg": Patch(
-        "so does code behind destroy_process_group", "world/test_gradients.py::test_fsdp"),
+        "so does code behind destroy_process_group", "torchrun/test_gradients.py::test_fsdp"),
     "torch.nn.modules.module:Module.load_state_dict": Patch(
-        "loaded weights give no outer momentum", "world/test_gradients.py::test_local_steps"),
+        "loaded weights give no outer momentum", "torchrun/test_gradients.py::test_local_steps"),
     "torch.nn.modules.module:Module.train": Patch(
-        "an evaluation gets merged weights", "world/test_gradients.py::test_local_steps"),
+        "an evaluation gets merged weights", "torchrun/test_gradients.py::test_local_steps"),
     "peft.tuners.lora.model:LoraModel.merge_and_unload": Patch(
         "so does the model into which adapters are folded",
         "long/test_world_gradients.py::test_trainers"),
     "safetensors.torch:storage_ptr": Patch(
-        "so does a save of single tensors", "world/test_gradients.py::test_local_steps"),
+        "so does a save of single tensors", "torchrun/test_gradients.py::test_local_steps"),
     **{f"transformers.trainer:Trainer.{name}": Patch(
         "TRL's logs get the training metrics of all sites",
         "long/test_small_calls_runs.py::test_the_flag_and_the_metrics_change_no_bit")

@@ -5,7 +5,7 @@ import subprocess
 import harness
 import pytest
 from cloud.ways_rig import LIVING, NO_PROXY, total
-from world.runs import World
+from torchrun.runs import World
 
 
 def world_of(folder, home, *edges):

@@ -12,7 +12,7 @@ from typing import Any
 import harness
 import pytest
 from cloud.service_rig import Kubernetes, Systemd
-from world.test_life import Living
+from torchrun.test_life import Living
 
 sys.path.append(str(harness.ROOT / "tests/loop"))
 from takeover_runs import kill_all

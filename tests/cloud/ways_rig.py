@@ -5,9 +5,9 @@ from pathlib import Path
 
 import harness
 import net
-from world.runs import World
+from torchrun.runs import World
 
-LIVING = Path(__file__).parents[1] / "world/living.py"
+LIVING = Path(__file__).parents[1] / "torchrun/living.py"
 PORT, PROXY_PORT = 7443, 3128
 NO_PROXY = dict.fromkeys(["https_proxy", "HTTPS_PROXY", "no_proxy", "NO_PROXY"], "")
 

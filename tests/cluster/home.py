@@ -1,6 +1,6 @@
 """A run on a host of lan.py, whose second site is in the guest.
 
-Its program is tests/world/living.py, because an import of PyTorch takes minutes in the guest.
+Its program is tests/torchrun/living.py, because an import of PyTorch takes minutes in the guest.
 """
 import json
 import re
@@ -20,7 +20,7 @@ class Home:
         self._size = 1 + site["ranks"]
         for step in holds:
             (lan.notes / f"hold-{step}").touch()
-        host.path("train.py").write_text((harness.ROOT / "tests/world/living.py").read_text())
+        host.path("train.py").write_text((harness.ROOT / "tests/torchrun/living.py").read_text())
         host.path("job.yaml").write_text(json.dumps({
             "viaduct": "v1", "name": "train", "parallel": "torchrun",
             "worker": {"program": "train.py", "args": [str(lan.notes)],

@@ -11,7 +11,7 @@ from loop import forks
 from releases import TODAY, WITH_TORCHRUN, release
 from stored import lose_checkpoints_after
 from test_compat_own_loops import JOB, LOCAL, check_resume
-from world.runs import World
+from torchrun.runs import World
 
 # Before the first step, a model has hooks of Viaduct, and torch.save stores their classes by name.
 PICKLES = """
@@ -66,7 +66,7 @@ def test_the_copy_of_an_unchanged_program_resumes_and_unpacks(old, workspace, mo
         lose_checkpoints_after(world.dir, 4)
         for lost in world.dir / "state/folder", world.site("a") / "out", world.site("b") / "out":
             shutil.rmtree(lost)
-        subprocess.run([sys.executable, "-m", "viaduct.world.folder",
+        subprocess.run([sys.executable, "-m", "viaduct.torchrun.folder",
                         world.dir / "ckpt/b/step-00000004", workspace / "unpacked"], check=True,
                        env={**TODAY.environment(), "PYTHONPATH": str(TODAY.tree / "python")})
         assert (workspace / "unpacked/save.pt").read_bytes() == saved

@@ -11,7 +11,7 @@ SENDERS = {"notice", "_notice", "tell", "_tell", "_tell_once", "Notice", "on_unr
 INTERNAL = {"dead", "program/ended", "same/read", "version/batch", "version/stepped",
             "version/untrained"}
 # This module puts a prefix before each kind.
-PREFIXES = {"world/gradients/watch.py": "local-steps/"}
+PREFIXES = {"torchrun/gradients/watch.py": "local-steps/"}
 IN_C = [r'msg_notice \w+ = \{\s*\.kind = "(\w+)"', r'struct notice \w+ = \{"(\w+)"',
         r'membership_notice\(\s*[^,]+, "(\w+)"', r'r->tell\([^,]+, "(\w+)"']
 

@@ -53,7 +53,7 @@ def compile_trainer(prefix, lib, out, source=None):
 
 def finds_preloaded_library(who, prefix):
     library = prefix / "lib/viaduct/viaduct-preload.so"
-    r = call("python3", "-Bc", "from viaduct.world.entry import preload; print(preload.library())",
+    r = call("python3", "-Bc", "from viaduct.torchrun.entry import preload; print(preload.library())",
              cwd=prefix / "lib/viaduct/python")
     needed = set(re.findall(r"NEEDED.*\[(.*)\]", call("readelf", "-d", library).stdout))
     test(f"{who} finds the preloaded library, which needs only libc",
@@ -107,7 +107,7 @@ def plugin(w, prefix, job, bare):
 
 
 def uninstalled(w):
-    stale = w / "staged/opt/viaduct/lib/viaduct/python/viaduct/world/of_an_old_release.py"
+    stale = w / "staged/opt/viaduct/lib/viaduct/python/viaduct/torchrun/of_an_old_release.py"
     stale.parent.mkdir(parents=True)
     stale.touch()
     r = make("install", f"DESTDIR={w}/staged", "PREFIX=/opt/viaduct")

@@ -21,11 +21,11 @@ from viaduct.loop.sync import notes
 from viaduct.loop.sync.exchange.group import Result
 from viaduct.loop.sync.merges.health import Health, is_void
 from viaduct.loop.sync.sites import roster
-from viaduct.world.export import choice
-from viaduct.world.export.recorder import Recorder
-from viaduct.world.export.trained import Comparison
-from viaduct.world.folder.contents import blocks
-from viaduct.world.shares import courier
+from viaduct.torchrun.export import choice
+from viaduct.torchrun.export.recorder import Recorder
+from viaduct.torchrun.export.trained import Comparison
+from viaduct.torchrun.folder.contents import blocks
+from viaduct.torchrun.lending import courier
 
 LABEL = {"generation": 1, "round": 5, "step": 8}
 

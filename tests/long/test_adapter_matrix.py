@@ -11,10 +11,10 @@ import peft
 import pytest
 import torch
 import transformers
-from world.recorded import Rank, comparison, request
+from torchrun.recorded import Rank, comparison, request
 
 from viaduct.compress.needs import ExportError
-from viaduct.world.export import bases, models, work
+from viaduct.torchrun.export import bases, models, work
 
 TOKENS = 40
 SIZES = {"vocab_size": TOKENS, "hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 2,

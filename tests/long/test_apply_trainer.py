@@ -2,7 +2,7 @@
 import re
 import time
 
-from world.test_versions import Steered
+from torchrun.test_versions import Steered
 
 PROGRAM = """import os, sys, time, torch, words
 from transformers import Trainer, TrainerCallback, TrainingArguments

@@ -14,9 +14,9 @@ import harness
 import pytest
 from installing import ROOT, call
 from other_build import JOBS
-from world.runs import NAMES, World
+from torchrun.runs import NAMES, World
 
-from viaduct.world.entry import needs
+from viaduct.torchrun.entry import needs
 
 USER = 4321
 TOP = ROOT / "build/images"
@@ -73,7 +73,7 @@ class Contained(World):
         self.image, self.options, self.command = image, options, command
         self.sites = NAMES[:len(ranks)]
         (folder / "bin/python3").write_text(
-            f'#!/bin/sh\n[ "$2" != viaduct.world ] || cd {folder}/sites/"$VIADUCT_SITE"\n'
+            f'#!/bin/sh\n[ "$2" != viaduct.torchrun ] || cd {folder}/sites/"$VIADUCT_SITE"\n'
             f'exec {os.path.realpath(sys.executable)} "$@"\n')
         (folder / "home").mkdir()
         (folder / "passwd").write_text(f"user:x:{USER}:{USER}::{folder}/home:/bin/sh\n")

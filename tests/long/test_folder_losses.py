@@ -5,11 +5,11 @@ import shutil
 import subprocess
 
 import harness
-from world import runs
-from world.folder_runs import Saving
-from world.folder_sites import files_in
+from torchrun import runs
+from torchrun.folder_runs import Saving
+from torchrun.folder_sites import files_in
 
-from viaduct.world.folder.files import stored
+from viaduct.torchrun.folder.files import stored
 
 
 def cut_power(world, process, gate=None):
@@ -94,14 +94,14 @@ def test_one_site_goes_back_and_begins_another_run(workspace):
 
 
 def test_compiled_steps_and_an_asynchronous_distributed_checkpoint(workspace):
-    world = runs.World(workspace, harness.ROOT / "tests/world/scripts/saves_async.py",
+    world = runs.World(workspace, harness.ROOT / "tests/torchrun/scripts/saves_async.py",
                        workspace / "run/ckpt", saves="out", resume_args=["out/step-*"])
     world.completed()
     assert "resumes from out/step-3 with [-3.0, -3.0]" in world.output("b")
 
 
 def test_a_series_of_saves_with_uneven_inputs_and_the_loss_of_the_first_site(workspace):
-    script, gates = harness.ROOT / "tests/world/scripts/saves_series.py", workspace / "gates"
+    script, gates = harness.ROOT / "tests/torchrun/scripts/saves_series.py", workspace / "gates"
     gates.mkdir()
     oracle = runs.torchrun(workspace / "oracle", 2, script, gates)
     (gates / "wait-4").touch()

@@ -7,8 +7,8 @@ from pathlib import Path
 import harness
 import net
 from cloud.ways_rig import LIVING, NO_PROXY, Ways, total
+from torchrun.runs import World
 from wan import Wan
-from world.runs import World
 
 # As a cloud's NAT: a port stays taken for two minutes after its connection's last packet.
 PORTS = """table ip cloud {

@@ -8,8 +8,8 @@ import sys
 import harness
 import pytest
 from loop import forks
-from world import rehearsals
-from world.lending_runs import lending
+from torchrun import rehearsals
+from torchrun.lending_runs import lending
 
 THREE_TO_ONE = {"shares": [3, 1]}
 

@@ -7,11 +7,11 @@ import time
 import harness
 import net
 import pytest
-from world.pauses import Tunnel
-from world.runs import World, torchrun
-from world.test_life import Living
+from torchrun.pauses import Tunnel
+from torchrun.runs import World, torchrun
+from torchrun.test_life import Living
 
-PROGRAM = harness.ROOT / "tests/world/scripts/paused.py"
+PROGRAM = harness.ROOT / "tests/torchrun/scripts/paused.py"
 PAUSE_S, PATIENCE_S, USUAL_TIMEOUT_S = 300, 600, 1800
 
 

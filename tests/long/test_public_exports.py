@@ -8,7 +8,7 @@ from pathlib import Path
 
 import harness
 import pytest
-from world.runs import World
+from torchrun.runs import World
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "public"))
 programs = importlib.import_module("public_programs")

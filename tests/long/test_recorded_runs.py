@@ -9,9 +9,9 @@ import pytest
 import torch
 import transformers
 from loop import own_runs
-from world.runs import World
+from torchrun.runs import World
 
-SCRIPTS = Path(harness.ROOT, "tests/world/scripts")
+SCRIPTS = Path(harness.ROOT, "tests/torchrun/scripts")
 
 
 @pytest.fixture

@@ -17,15 +17,15 @@ import transformers
 from loop.test_own_launchers import cluster
 from safetensors.torch import load_file
 from serve_rig import Models
-from world.runs import World
+from torchrun.runs import World
 
-from viaduct.world.export import first_save
+from viaduct.torchrun.export import first_save
 
 sys.path.append(str(harness.ROOT / "tests/compress"))
 import tiny_llama  # noqa: E402
 
 __all__ = ["cluster"]
-PROGRAM = harness.ROOT / "tests/world/scripts/recovered.py"
+PROGRAM = harness.ROOT / "tests/torchrun/scripts/recovered.py"
 EXPORT = "import train\ndef export():\n    return {{**train.export(), {more}}}\n"
 STEPS = 40
 

@@ -3,7 +3,7 @@ import functools
 
 import pytest
 from loop import forks
-from world import rehearsals
+from torchrun import rehearsals
 
 
 @pytest.fixture(scope="module")

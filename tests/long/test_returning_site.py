@@ -9,10 +9,10 @@ import signal
 
 import harness
 import pytest
-from world import held_saves
-from world.folder_sites import files_in
-from world.runs import World, torchrun
-from world.test_life import Living
+from torchrun import held_saves
+from torchrun.folder_sites import files_in
+from torchrun.runs import World, torchrun
+from torchrun.test_life import Living
 
 NOTICE = "site_catches_up"
 TRAINER = """import os, sys, time, torch

@@ -8,13 +8,13 @@ import pytest
 import safetensors.torch
 import torch
 import transformers
-from world.runs import World
+from torchrun.runs import World
 
 from viaduct.compress.batches import Data, FirstBatches, count_of
 from viaduct.compress.needs import ExportError
-from viaduct.world.export import files, work
-from viaduct.world.export.saves.entries import Layout
-from viaduct.world.export.source import Source
+from viaduct.torchrun.export import files, work
+from viaduct.torchrun.export.saves.entries import Layout
+from viaduct.torchrun.export.source import Source
 
 BEGINS = """
 import functools, os, torch, torch.distributed as dist

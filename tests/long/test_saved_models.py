@@ -10,10 +10,10 @@ import pytest
 import torch
 import transformers
 from serve_rig import Models, Served
-from world.runs import World
+from torchrun.runs import World
 
 from viaduct.compress.needs import ExportError
-from viaduct.world.export import models, work
+from viaduct.torchrun.export import models, work
 
 sys.path.append(str(harness.ROOT / "tests/compress"))
 import export_rig  # noqa: E402

@@ -6,10 +6,10 @@ import sys
 import harness
 import safetensors.torch
 import torch
-from world.runs import World
+from torchrun.runs import World
 
-from viaduct.world.export import first_save
-from viaduct.world.export.source import Source
+from viaduct.torchrun.export import first_save
+from viaduct.torchrun.export.source import Source
 
 TRAINS = """
 import argparse, os, pathlib, sys, time, torch

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import harness
 import pytest
-from world.runs import World
+from torchrun.runs import World
 
-SCRIPTS = Path(__file__).parents[1] / "world/scripts"
+SCRIPTS = Path(__file__).parents[1] / "torchrun/scripts"
 
 
 def logged(workspace, library):

@@ -7,9 +7,9 @@ import signal
 import harness
 import pytest
 from loop import forks
-from world.rehearsals import verdict
-from world.test_gradients import LOCAL, line_of, world_of
-from world.test_small_calls import entries_of
+from torchrun.rehearsals import verdict
+from torchrun.test_gradients import LOCAL, line_of, world_of
+from torchrun.test_small_calls import entries_of
 
 RANKS = (2, 1)
 OFFLINE = {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1", "WANDB_MODE": "disabled"}

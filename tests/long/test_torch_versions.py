@@ -21,5 +21,6 @@ def test_an_unchanged_program(program, version):
     python = (sys.executable if version == "newest"
               else old_packages.with_torch(version) / "bin/python")
     tests = TESTS if older(version, "2.6") else TESTS + WITH_FSDP2
-    printed = call(python, "-m", "pytest", "-q", *(f"tests/world/{each}" for each in tests)).stdout
+    printed = call(python, "-m", "pytest", "-q",
+                   *(f"tests/torchrun/{each}" for each in tests)).stdout
     assert " passed" in printed and " skipped" not in printed

@@ -4,7 +4,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from world import runs
+from torchrun import runs
 
 SCRIPT = Path(runs.__file__).with_name("scripts") / "upstream.py"
 # These pass with gloo alone.

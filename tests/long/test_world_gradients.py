@@ -1,8 +1,8 @@
 """Codecs and local steps of `parallel: torchrun`: compiled, larger, refused and restarted."""
 import harness
 import pytest
-from world import test_gradients as quick
-from world.test_gradients import LOCAL, line_of, world_of
+from torchrun import test_gradients as quick
+from torchrun.test_gradients import LOCAL, line_of, world_of
 
 
 def test_codec_compiled_at_unequal_sites(workspace):

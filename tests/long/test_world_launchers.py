@@ -9,11 +9,11 @@ import harness
 import net
 from cloud import pod_rig
 from loop.test_own_launchers import STEPS, Job, cluster, places
-from world.test_life import Living
-from world.test_stops import SAVE, handler
+from torchrun.test_life import Living
+from torchrun.test_stops import SAVE, handler
 
 __all__ = ["cluster"]
-PROGRAM = harness.ROOT / "tests/world/scripts/held.py"
+PROGRAM = harness.ROOT / "tests/torchrun/scripts/held.py"
 
 
 def unchanged(job):

@@ -11,8 +11,8 @@ import net
 import pytest
 from cloud import pod_rig
 from loop.test_own_launchers import cluster
-from world.runs import torchrun
-from world.test_stops_frameworks import DEEPSPEED, SCRIPT, Training, samples, weights
+from torchrun.runs import torchrun
+from torchrun.test_stops_frameworks import DEEPSPEED, SCRIPT, Training, samples, weights
 
 __all__ = ["cluster"]
 VARIABLES = {"handler": {}, "trainer": {}, "zero2": DEEPSPEED, "fsdp": {}, "lightning": {}}

@@ -3,9 +3,9 @@ import json
 
 import harness
 import pytest
-from world.runs import World
+from torchrun.runs import World
 
-PROGRAM = harness.ROOT / "tests/world/scripts/saves_in_process.py"
+PROGRAM = harness.ROOT / "tests/torchrun/scripts/saves_in_process.py"
 
 
 @pytest.mark.parametrize("hub", [False, True], ids=["own_port", "hub_two_nodes_prefix_store"])

@@ -4,9 +4,9 @@ import sys
 
 import harness
 import pytest
-from world import test_entry_tools as quick
-from world.runs import World
-from world.test_entry import SUM, executable
+from torchrun import test_entry_tools as quick
+from torchrun.runs import World
+from torchrun.test_entry import SUM, executable
 
 # With x = 1 .. 6, one step of all ranks together on all samples gives the weight -3.5.
 MODEL = """import os, torch

@@ -141,7 +141,7 @@ def test_each_listed_name_exists(frameworks):
 
 
 def test_the_list_has_the_names_that_are_used_and_no_others():
-    found = nodes("common", "loop", "integrations", "adapter", "world/gradients")
+    found = nodes("common", "loop", "integrations", "adapter", "torchrun/gradients")
     used = {*texts(found), *".".join(OF_TRAINER).split("."), *BY_SHARD,
             *(node.attr for node in found if isinstance(node, ast.Attribute)),
             *(node.arg for node in found if isinstance(node, ast.keyword) and node.arg)}

@@ -120,7 +120,7 @@ def test_only_an_unchanged_module_has_one_rank_0(tmp_path, rest, rank):
                                        f"print(rank_zero_only.rank)\n{rest}")
     assert rank == int(subprocess.check_output([sys.executable, "-m", "train"], cwd=tmp_path, env={
         **os.environ, "VIADUCT_LOOP": '{"sites": ["a", "b"], "ranks": [2, 1]}', "VIADUCT_SITE": "b",
-        "PYTHONPATH": f"{harness.ROOT}/python/viaduct/world/entry/hook"}))
+        "PYTHONPATH": f"{harness.ROOT}/python/viaduct/torchrun/entry/hook"}))
 
 
 def test_what_spans_one_site_outside_the_loop_is_named(path, workspace):

@@ -58,7 +58,7 @@ def result(folder: Path) -> object:
 def printed_with_hook(folder: Path, *command: str) -> list[str]:
     return subprocess.check_output(command, text=True, cwd=folder, env={
         **os.environ, "VIADUCT_LOOP": "{}",
-        "PYTHONPATH": f"{harness.ROOT}/python/viaduct/world/entry/hook:{folder}"}).split()
+        "PYTHONPATH": f"{harness.ROOT}/python/viaduct/torchrun/entry/hook:{folder}"}).split()
 
 
 def test_trainer(socket: str, workspace: Path) -> None:

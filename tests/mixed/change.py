@@ -121,7 +121,7 @@ class Change:
                          and not harness.has_exited(line["pid"])), None)
         machine = site if site in commands and victim in ("agent", "parent") else "run"
         return max(((site in words, pid) for pid, words in self.stage.processes(machine) if (
-            "viaduct.world" in words if victim == "parent"
+            "viaduct.torchrun" in words if victim == "parent"
             else words[1:2] == [victim])), default=(0, None))[1]
 
     def _kill(self):

@@ -23,7 +23,8 @@ MACHINE = "TEST_MIXED_MACHINE"
 PYTHON = """#!/bin/sh
 cd {work}/"$VIADUCT_SITE" || exit
 case "$1" in *.py) exec {python} -I -S {preloaded} {socket} "$@" ;; esac
-case "$2 $3" in "viaduct.world "*.py) shift 2; exec {python} -m viaduct.world python3 "$@" ;; esac
+case "$2 $3" in "viaduct.torchrun "*.py) shift 2
+    exec {python} -m viaduct.torchrun python3 "$@" ;; esac
 exec {python} "$@"
 """
 VARIABLES = {

@@ -148,7 +148,7 @@ def test_the_wheel_finds_its_cuda_plugin(alone):
 
 def test_both_packages_of_the_wheel_find_the_preloaded_library(alone):
     library, = alone.resolve().glob("lib/*/site-packages/viaduct/bundle/lib/viaduct/*preload.so")
-    code = "from viaduct.world.entry import preload; print(preload.library())"
+    code = "from viaduct.torchrun.entry import preload; print(preload.library())"
     for path in ("", library.with_name("python")):
         found = call_bare(f"PYTHONPATH={path}", alone / "bin/python", "-c", code).stdout
         assert found == f"{library}\n"

@@ -22,7 +22,7 @@ exec unshare -rm sh -c 'mount --bind "$0/programs" "$1" && mount --bind "$0" /sr
     exec "$@"' {folder}/"$site" {programs} "$@"
 """
 PYTHON = """#!/bin/sh
-case "$1 $2" in "-m viaduct.world") exec {enter} {python} "$@" ;; esac
+case "$1 $2" in "-m viaduct.torchrun") exec {enter} {python} "$@" ;; esac
 exec {python} "$@"
 """
 

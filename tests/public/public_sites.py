@@ -16,7 +16,7 @@ from public_disks import put_parents_on_disks
 from public_programs import HERE, STEPS_BETWEEN_SAVES, words
 from public_trial import DEADLINE_SECONDS, Trial
 
-sys.path.append(str(HERE.parent / "world"))
+sys.path.append(str(HERE.parent / "torchrun"))
 runs = importlib.import_module("runs")
 
 

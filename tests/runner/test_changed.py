@@ -120,7 +120,7 @@ def test_a_python_helper_of_this_clone_chooses_no_c_unit(changed, root, files):
     used = {path: changed.references(path, (root / path).read_text()) for path in files
             if path.startswith("tests/") and path.endswith((".py", ".sh", ".c", ".h"))}
     users = changed.with_users("tests/e2e/harness.py", used)
-    assert {"tests/e2e/kills.sh", "tests/world/test_life.py"} <= users
+    assert {"tests/e2e/kills.sh", "tests/torchrun/test_life.py"} <= users
     assert not fnmatch.filter(users, "*.[ch]")
 
 

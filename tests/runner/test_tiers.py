@@ -20,12 +20,12 @@ def test_each_program_is_in_one_tier(tiers):
 
 
 def test_a_newcomer_sees_kills_in_all_three_modes(tiers):
-    for program in ("e2e/kills.sh", "loop/test_own_loop.py", "world/test_life.py"):
+    for program in ("e2e/kills.sh", "loop/test_own_loop.py", "torchrun/test_life.py"):
         assert ("test", f"tests/{program}") in tiers
 
 
 @pytest.mark.parametrize("pattern", [
-    "tests/sim/*", "build/release/tests/sim/*", "tests/compat/*", "tests/world/*",
+    "tests/sim/*", "build/release/tests/sim/*", "tests/compat/*", "tests/torchrun/*",
     "tests/e2e/test_access.py", "tests/e2e/test_secrets.py", "tests/loop/test_encrypted_*",
     "tests/serve/test_registry_roles.py"])
 def test_ci_has_the_simulator_the_promises_the_guards_and_the_unchanged_program(tiers, pattern):

@@ -6,8 +6,8 @@ import harness
 import pytest
 from sim.unchanged import changes, version_core, world
 
-from viaduct.world.folder.saves import cuts, savers
-from viaduct.world.parent import actions, deaths, leader, member, proofs
+from viaduct.torchrun.folder.saves import cuts, savers
+from viaduct.torchrun.parent import actions, deaths, leader, member, proofs
 
 SEEDS = 100_000 if harness.FULL else 1000
 SEARCHED = 20_000       # for a seed that needs a rule

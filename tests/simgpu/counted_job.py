@@ -122,7 +122,7 @@ class Program:
         found.update(native, host_s=self._host_s, python_s=(
             time.process_time() - time.thread_time() - sum(native.values()) - inside_s))
         if self._sites > 1:
-            from viaduct.world import rank
+            from viaduct.torchrun import rank
             found["link_bytes"] = rank.mail().sent_bytes
         return found
 
@@ -146,8 +146,8 @@ def _keeping(allocate):
 
 def serve(address):
     from viaduct.common.tensors import devices
-    from viaduct.world.gradients import meter as link_meter
-    from viaduct.world.gradients import models
+    from viaduct.torchrun.gradients import meter as link_meter
+    from viaduct.torchrun.gradients import models
     # Linux divides the cores among sessions. In one session, the ranks' idle threads would use up
     # its share of a busy machine. The leader of a group cannot begin a session.
     if os.getsid(0) != os.getpid():

@@ -10,7 +10,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
 import simgpu
-from viaduct.world.group.running import deferred
+from viaduct.torchrun.group.running import deferred
 
 
 def gradients(reduce_dtype, has_hooks):

@@ -9,7 +9,7 @@ import torch
 import torch.distributed as dist
 
 import simgpu
-from viaduct.world.group.sums import sections, slices
+from viaduct.torchrun.group.sums import sections, slices
 
 SECTION_BYTES = sections.SECTION_BYTES = slices.SMALL_BYTES_MAX = 1 << 16
 sections.COPIED_BYTES_MAX = 2 * SECTION_BYTES

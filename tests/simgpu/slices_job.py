@@ -8,12 +8,12 @@ import torch
 import torch.distributed as dist
 
 import simgpu
-from viaduct.world.gradients import marks
-from viaduct.world.gradients.codec import rounding
-from viaduct.world.group.observers import Order, Treatment, observe
-from viaduct.world.group.sums import sections, slices
-from viaduct.world.group.sums.nccl import Nccl
-from viaduct.world.group.transport.inside import Inside
+from viaduct.torchrun.gradients import marks
+from viaduct.torchrun.gradients.codec import rounding
+from viaduct.torchrun.group.observers import Order, Treatment, observe
+from viaduct.torchrun.group.sums import sections, slices
+from viaduct.torchrun.group.sums.nccl import Nccl
+from viaduct.torchrun.group.transport.inside import Inside
 
 sections.SECTION_BYTES = slices.SMALL_BYTES_MAX = 1 << 18
 ELEMENTS = 300_004

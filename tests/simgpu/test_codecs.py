@@ -14,7 +14,7 @@ from viaduct.common.native import topk
 from viaduct.common.native.link import ENCODINGS
 from viaduct.common.settings import LocalSteps, Settings
 from viaduct.common.tensors import codecs, topk_codec
-from viaduct.world.gradients.codec import _load
+from viaduct.torchrun.gradients.codec import _load
 
 GPU = simgpu.DEVICE
 ROUNDS = LocalSteps(4, 0, 0.7, 0.6)

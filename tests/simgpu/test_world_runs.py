@@ -6,14 +6,14 @@ import harness
 import pytest
 import torch
 from loop import forks
-from world import runs as world_runs
+from torchrun import runs as world_runs
 
 import simgpu
 from simgpu import runs
-from viaduct.world import divergence
-from viaduct.world.equal.training import Training
-from viaduct.world.gradients import changes
-from viaduct.world.gradients.codec import Rounding, rounding
+from viaduct.torchrun import divergence
+from viaduct.torchrun.equal.training import Training
+from viaduct.torchrun.gradients import changes
+from viaduct.torchrun.gradients.codec import Rounding, rounding
 
 LOCAL = {"mode": "local", "every": 3, "growth": 0}
 

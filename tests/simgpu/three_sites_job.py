@@ -3,10 +3,10 @@ import torch
 import torch.distributed as dist
 
 import simgpu
-from viaduct.world.gradients import marks
-from viaduct.world.gradients.codec import rounding
-from viaduct.world.group.observers import Order, Treatment, observe
-from viaduct.world.group.sums import device_sum
+from viaduct.torchrun.gradients import marks
+from viaduct.torchrun.gradients.codec import rounding
+from viaduct.torchrun.group.observers import Order, Treatment, observe
+from viaduct.torchrun.group.sums import device_sum
 
 device = simgpu.start()
 observe(Order.MARKS, marks.Marks())

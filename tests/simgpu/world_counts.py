@@ -17,7 +17,7 @@ from pathlib import Path
 
 import harness
 from loop import forks
-from world.runs import TIMEOUT_S, World
+from torchrun.runs import TIMEOUT_S, World
 
 from . import processes, runs
 from .counted_job import Program, parameters, threads_cpu_s

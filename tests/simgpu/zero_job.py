@@ -10,8 +10,8 @@ import torch
 import torch.distributed as dist
 
 import simgpu
-from viaduct.world.group.running import tensors
-from viaduct.world.group.sums import sections, slices
+from viaduct.torchrun.group.running import tensors
+from viaduct.torchrun.group.sums import sections, slices
 
 SOURCE = Path(sys.prefix, "old_deepspeed/deepspeed/runtime/zero/partition_parameters.py")
 WRAPPER = "zero_wrapper_for_fp_tensor_constructor"

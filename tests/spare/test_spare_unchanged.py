@@ -9,7 +9,7 @@ from pathlib import Path
 
 import harness
 import pytest
-from world import runs
+from torchrun import runs
 
 PROGRAM = Path(__file__).with_name("warm_program.py").read_text()
 
@@ -79,7 +79,7 @@ def test_forks_follow_kills_and_an_apply_and_give_the_weights_of_torchrun(worksp
     parent = next(pid for pid, words in harness.processes(world.dir, "agent") if "a" in words)
     second = world.after(lambda: harness.kill_together([parent, *(
         pid for pid in harness.below(workspace)
-        if b"viaduct.world\0" in Path(f"/proc/{pid}/cmdline").read_bytes())]))
+        if b"viaduct.torchrun\0" in Path(f"/proc/{pid}/cmdline").read_bytes())]))
     assert harness.has_exited(first["pid"])
     third = world.after_edit("# before the imports", "facts['is_edited'] = True")
     assert third.pop("is_edited") and world.spares() == spares
@@ -160,7 +160,7 @@ def test_another_world_size_reaches_the_program(workspace):
 def test_another_process_holds_the_deleted_files_of_a_parent_and_nothing_else(tmp_path):
     source = """if True:
         import os, sys
-        from viaduct.world.parent import deleted_files
+        from viaduct.torchrun.parent import deleted_files
         kept, deleted = (os.open(name, os.O_CREAT | os.O_RDWR) for name in ("kept", "deleted"))
         os.set_inheritable(kept, True)
         os.unlink("deleted")

@@ -9,7 +9,7 @@ import pytest
 from compat.releases import release
 from store.faults import ckpt, flip, is_write, listed, proxy
 from store.folder_sites import SITES, Site, content, downloaded, named, new_key, read_bytes, stored
-from world.runs import World
+from torchrun.runs import World
 
 X, Y, Z = map(content, range(3))
 
@@ -203,7 +203,7 @@ def test_the_release_before_is_read_and_refuses_shared_contents(s3, workspace):
 
 
 PROGRAM = """import os, pathlib, random, sys
-from viaduct.world import channel
+from viaduct.torchrun import channel
 save, data = pathlib.Path("out/model.pt"), random.Random(1).randbytes(8 << 20)
 if "--resume" in sys.argv:
     print("found", save.read_bytes() == data)

@@ -3,7 +3,7 @@
 This serves `parallel: script`, and not `parallel: torchrun`.
 
 - `import viaduct` seeds the generators, so a program that has this line must be the first to run
-  it. `world/entry/hook/sitecustomize.py` therefore loads this package as `_viaduct.auto_adapt`,
+  it. `torchrun/entry/hook/sitecustomize.py` therefore loads this package as `_viaduct.auto_adapt`,
   which skips `viaduct/__init__.py`. Its imports are relative until a trainer is adapted.
 - The program's files decide, and not only `sys.modules`. A program may train a plain trainer first,
   and import Viaduct afterwards, or start a second script that does.
@@ -56,7 +56,7 @@ def install() -> None:
     after_import("viaduct", _on_import)
     seeds.seed_with(("transformers", *LIGHTNING), unless=_is_off)
     if os.environ.get("VIADUCT_LOOP"):      # else a rehearsal has started the real torchrun
-        from ..world.entry import launchers
+        from ..torchrun.entry import launchers
         launchers.install()
         patches.wrap("torch.distributed:init_process_group", _init_process_group)
     patches.replace("transformers.trainer:Trainer.__init__", _adapting)

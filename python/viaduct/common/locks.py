@@ -2,7 +2,7 @@
 
 Python runs a handler between any two instructions of the main thread. One that makes a collective
 or saves would wait for a lock that its own thread holds, or for a thread that needs that lock.
-So world/saving/handlers.py asks is_held() first. Taking such a lock costs nothing extra.
+So torchrun/saving/handlers.py asks is_held() first. Taking such a lock costs nothing extra.
 """
 from __future__ import annotations
 

@@ -8,7 +8,7 @@ import socket
 from dataclasses import dataclass
 from pathlib import Path
 
-from ..world.version import pinned
+from ..torchrun.version import pinned
 from . import packages, selection
 from .binaries import Kit, find_tool, library_of, viaduct_kit
 from .errors import Failed

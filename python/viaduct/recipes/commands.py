@@ -61,7 +61,7 @@ def _of_script(path: str, root: str, args: Sequence[str], setting: Setting) -> T
 
 
 def _of_launcher(name: str, args: Sequence[str], setting: Setting) -> Training:
-    if name.startswith("accelerate"):   # world/entry/launchers.py sets ACCELERATE_USE_CPU
+    if name.startswith("accelerate"):   # torchrun/entry/launchers.py sets ACCELERATE_USE_CPU
         setting = dataclasses.replace(setting, on_cpus=False)
     for index, (before, word) in enumerate(zip(["", *args], args)):
         if word in ("-c", "--no-python", "--no_python") or (

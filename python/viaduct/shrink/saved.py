@@ -1,7 +1,7 @@
 """The script of an unchanged program's recovery run. The program itself never starts again.
 
 export() of export.script names the task, and the teacher is the save that the first run exported.
-This is the only module that uses both viaduct.world and viaduct.loop, so nothing imports it.
+This is the only module that uses both viaduct.torchrun and viaduct.loop, so nothing imports it.
 
 This run keeps the sites, the local steps and the codec, because the links are as slow as before.
 
@@ -33,7 +33,7 @@ from ..compress.trial import is_too_large
 from ..loop.data.loader import Loader
 from ..loop.errors import DataError
 from ..loop.phases.export import OneReader
-from ..world.export import (
+from ..torchrun.export import (
     adapters,
     choice,
     edits,
@@ -44,9 +44,9 @@ from ..world.export import (
     stage,
     work,
 )
-from ..world.export.one_process import OF_A_RANK, hidden_ranks
-from ..world.export.source import Source
-from ..world.export.trained import Comparison
+from ..torchrun.export.one_process import OF_A_RANK, hidden_ranks
+from ..torchrun.export.source import Source
+from ..torchrun.export.trained import Comparison
 from . import wishes
 from .channels import size_of
 from .export import StudentExport, StudentWork
@@ -139,7 +139,7 @@ def _try(request: dict[str, Any], options: dict[str, Any], opened: set[str]) -> 
                          and len(loader) < request["ranks"]):
         raise ExportError("`train` of export.script has no whole batch for each rank. Lower "
                           "export.recover.batch")
-    if model is not None:       # else see world/export/first_save.py
+    if model is not None:       # else see torchrun/export/first_save.py
         cuts_of(model, wanted, options.get("student"))
         if size_of(model) <= TRIAL_PARAMETERS and not is_too_large(model, request):
             script = _Named(clone(model).cpu())

@@ -13,7 +13,7 @@ from typing import IO, Any, NamedTuple
 ROOM = "VIADUCT_SPARE_ROOM"     # a fork writes its variables over this one; see agent/spare.c
 # Not `-m`, which would import modules from the working directory.
 ENTRY = ("import sys; sys.path[:] = filter(None, sys.path); "
-         "from viaduct.world.entry.spare import main; main()")
+         "from viaduct.torchrun.entry.spare import main; main()")
 LINE_BYTES_MAX = 1 << 24
 DESCRIPTORS_MAX = 200
 _CREDENTIALS = struct.Struct("iII")     # of SO_PEERCRED: process, user, group

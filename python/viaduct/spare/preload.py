@@ -18,7 +18,7 @@ from .script import COMPILER, Imports, Unfit
 BINDING_VARIABLES = ("OMP_PROC_BIND", "OMP_PLACES", "GOMP_CPU_AFFINITY", "KMP_AFFINITY")
 VETO_BYTES = 512
 DRAWS_MAX = 200
-OWN_HOOK = "/viaduct/world/entry/hook/sitecustomize.py"     # rank.py does its work in each fork
+OWN_HOOK = "/viaduct/torchrun/entry/hook/sitecustomize.py"     # rank.py does its work in each fork
 # Those of torchrun's variables that differ between the forks of one spare.
 TORCHRUN_OF_RANKS = {"RANK", "LOCAL_RANK", "ROLE_RANK", "MASTER_ADDR", "MASTER_PORT",
                      "TORCHELASTIC_RESTART_COUNT", "TORCHELASTIC_ERROR_FILE"}

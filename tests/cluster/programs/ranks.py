@@ -70,9 +70,9 @@ class UnderViaduct(Plain):
 
     def __init__(self):
         from viaduct.common.messages.place import from_environment
-        from viaduct.world.entry import start
-        from viaduct.world.folder import attach
-        from viaduct.world.folder.program import ordering, watcher
+        from viaduct.torchrun.entry import start
+        from viaduct.torchrun.folder import attach
+        from viaduct.torchrun.folder.program import ordering, watcher
         place, journal = from_environment(), attach._journal()
         attach._weight_count = attach._weights_checksum = lambda _: 0       # they import PyTorch
         start.claim()

@@ -48,7 +48,7 @@ def hold(gate, step):
         while gate.exists():
             time.sleep(0.03)
         return
-    words = sys.modules["viaduct.world.saving.words"]   # with an import, no trainer is adapted
+    words = sys.modules["viaduct.torchrun.saving.words"]   # with an import, no trainer is adapted
     own = words.own()
     could_save = own[words.CAN_SAVE]
     can_save = step + 3 <= DRAWN.steps and not (FOLDER / f"hold-{step + 1}").exists()

@@ -2,9 +2,9 @@
 import signal
 from typing import NamedTuple
 
-from viaduct.world import channel
-from viaduct.world.folder.saves import cuts, savers
-from viaduct.world.saving import words
+from viaduct.torchrun import channel
+from viaduct.torchrun.folder.saves import cuts, savers
+from viaduct.torchrun.saving import words
 
 STYLES = FRAMEWORK, FLAG, AT_ONCE, EXITS, NO_HANDLER = (
     "framework", "handler sets a flag", "handler saves", "handler exits", "no handler")

@@ -12,9 +12,9 @@ from sim.unchanged import program
 from sim.unchanged.clock import Clock
 from sim.unchanged.program import Disk, Plan, Rank
 
-from viaduct.world.folder.saves import cuts, savers
-from viaduct.world.parent import actions, deaths, leader, member, verdicts
-from viaduct.world.saving import words
+from viaduct.torchrun.folder.saves import cuts, savers
+from viaduct.torchrun.parent import actions, deaths, leader, member, verdicts
+from viaduct.torchrun.saving import words
 
 GRACE_S, DEATHS_MAX, RUN_S = 120.0, 3, 3000.0
 FAULTS = KILL, ERROR, STOP, SIGNAL_ALL, SIGNAL_ONE, LOST_SITE, RETURN = (

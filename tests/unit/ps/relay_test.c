@@ -1,4 +1,4 @@
-/* The relay's decisions. tests/world/test_post.py has it with real connections. */
+/* The relay's decisions. tests/torchrun/test_post.py has it with real connections. */
 #include "base/encoding.h"
 #include "base/patience.h"
 #include "ps/relay.h"

@@ -1,4 +1,4 @@
-"""Lets the sites compare the files that their ranks read. world/equal/watcher.py does the work.
+"""Lets the sites compare the files that their ranks read. torchrun/equal/watcher.py does the work.
 
 That needs a process on each node, because the library would record its reads as the rank's. The
 sites restart one by one, so their notes name their starts, and each change brings new watchers.
@@ -33,7 +33,7 @@ FIELD = "reads"     # of a site's note: its start, its attempt, and its nodes
 RETRY_S = 30.0      # after a watcher has lost its server
 LOOK_S = 1.0
 ENTRY = ("import sys; sys.path[:] = [*filter(None, sys.path)]; sys.path.insert(0, sys.argv[1]); "
-         "from viaduct.world.equal.watcher import main; main()")
+         "from viaduct.torchrun.equal.watcher import main; main()")
 
 
 class _Watcher:
