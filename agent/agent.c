@@ -62,7 +62,7 @@ void agent_end_if_done(struct agent *a)
     segments_end_run(a->run.job, a->site, a->first_rank, a->end_rank);
     if (leader_needs_seals(a)) {
         leader_keep_seals(a);
-    } else if (a->told_to_stop && a->job.spec.own_loop && a->end_rank > a->first_rank) {
+    } else if (a->told_to_stop && a->job.spec.mode != MODE_LANES && a->end_rank > a->first_rank) {
         segments_end_seals(a->run.job, &a->job.spec, a->site_index);
         leader_end_protection(a);
     }
@@ -294,7 +294,7 @@ static void forget_completed(const struct agent *a)
 static void keep_seals(const struct agent *a)
 {
     const struct job_spec *spec = &a->job.spec;
-    if (spec->own_loop && !a->leaving && !job_site_is_local(&spec->sites[a->site_index]))
+    if (spec->mode != MODE_LANES && !a->leaving && !job_site_is_local(&spec->sites[a->site_index]))
         leader_protect(a, MIN(MAX(spec->between.wait_s, SEALS_MIN_S), SEALS_MAX_S));
 }
 
@@ -324,7 +324,7 @@ static void stop_asked(struct agent *a, enum stop_why why)
     bool waits =
         agent_is_visiting() && why == STOP_REQUESTED &&
         (a->run_returns || slurm_first_site(&a->job.spec) >= 0 || slurm_environment_read().inside);
-    if (agent_is_visiting() && why == STOP_FINISHED && a->job.spec.own_loop)
+    if (agent_is_visiting() && why == STOP_FINISHED && a->job.spec.mode != MODE_LANES)
         mark(a, ENROL_COMPLETED_FILE); /* `viaduct join` may then follow into the recovery run */
     /* For python/viaduct/loop/checkpoint/manager.py, so it outlives the next `viaduct join`. */
     if (why == STOP_DRAINED && a->node == 0 && job_has_hub(&a->job.spec))

@@ -73,7 +73,7 @@ static bool may_launch(const struct agent *a, enum role role, uint16_t index, ui
 void agent_place_rank(struct agent *a, unsigned rank)
 {
     struct torchrun_place place = rendezvous_place(&a->rendezvous, rank);
-    if (a->script.own_loop)
+    if (a->script.spec)
         worker_command_place(&a->worker, &a->script, &place);
 }
 
@@ -86,7 +86,7 @@ static void look_again(void *arg)
 
 static bool knows_store(struct agent *a, uint32_t incarnation)
 {
-    if (!a->script.own_loop || rendezvous_is_ready(&a->rendezvous, incarnation))
+    if (!a->script.spec || rendezvous_is_ready(&a->rendezvous, incarnation))
         return true;
     if (!a->looks_again)
         a->looks_again = timer_start(a->loop, STORE_LOOK_MS, 0, look_again, a);
@@ -127,7 +127,7 @@ static int launch_gang(struct agent *a, const struct view_gang *gang, struct err
             gang->ranks, err);
     /* After the mark: no later agent publishes another port for this incarnation. */
     const char *told = launch_variables_read().host_address;
-    if (a->script.own_loop)
+    if (a->script.spec)
         TRY(rendezvous_begin(&a->rendezvous, gang->incarnation,
                              told ? told : a->children.host_address, err));
     for (unsigned r = a->first_rank; r < a->end_rank; r++) {
@@ -187,7 +187,8 @@ static int end_without_world(struct agent *a, unsigned ranks, struct err *err)
                        a->site, words, SHELL_WORD(a->run.path), SHELL_WORD(a->run.path), a->site);
     log_error(&a->log, "the MPI job of this site has ended; the site leaves the run");
     a->goes_without_world = true;
-    if (a->job.spec.own_loop) /* no drain: the others wait, and the seals stay for the next job */
+    if (a->job.spec.mode !=
+        MODE_LANES) /* no drain: the others wait, and the seals stay for the next job */
         agent_give_up(a, err_exit_code(ERR_TEMPORARY));
     else if (a->joined)
         agent_tell(a, MSG_DRAIN, &m); /* answered by STOP */
@@ -203,7 +204,7 @@ static int follow_world(struct agent *a, const struct view_gang *gang, struct er
     if (!gang->wanted || gang->incarnation <= invited || a->goes_without_world)
         return 0;
     /* The scripts of an own loop do not use MPI, so the MPI job can start them again. */
-    if ((invited && !a->job.spec.own_loop) || world_is_gone(a->world))
+    if ((invited && a->job.spec.mode == MODE_LANES) || world_is_gone(a->world))
         return end_without_world(a, gang->ranks, err);
     if (invited && world_is_ending(a->world))
         return 0;
@@ -237,7 +238,7 @@ static bool can_save(const struct agent *a, const struct msg_exited *m)
     const char *name = launch_variables_read().mpi_world;
     struct store_board board = {a->run.path, a->site, m->who.instance, name ? name : ""};
     struct store_address store;
-    if (!a->job.spec.own_loop)
+    if (a->job.spec.mode == MODE_LANES)
         return m->code < 0 && m->signal < 0;
     return (m->signal != 0 || m->code == err_exit_code(ERR_TEMPORARY)) &&
            store_find(&board, 0, &store) && strcmp(store.host, STORE_LOOPBACK) == 0;

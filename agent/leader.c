@@ -15,7 +15,7 @@
 
 static bool may_change(const struct agent *a)
 {
-    return agent_is_visiting() && a->job.spec.own_loop;
+    return agent_is_visiting() && a->job.spec.mode != MODE_LANES;
 }
 
 int leader_begin(struct agent *a, struct err *err)

@@ -56,7 +56,7 @@ static int read_spec(struct agent *a, struct err *err)
     a->version_id = version_id_read(a->run.path);
     int rc = job_load(&a->job, path, NULL, 0, false, err);
     patience_set(rc == 0 ? a->job.spec.silence_s : 0);
-    patience_set_unchanged_program(rc == 0 && a->job.spec.torchrun);
+    patience_set_unchanged_program(rc == 0 && a->job.spec.mode == MODE_TORCHRUN);
     patience_set_crowded(rc == 0 && job_has_large_site(&a->job.spec));
     unsigned i = 0;
     while (rc == 0 && i < a->job.spec.site_count && strcmp(a->job.spec.sites[i].name, a->site) != 0)
@@ -164,7 +164,7 @@ static int open_spare(struct agent *a, struct err *err)
         return err_set(err, ERR_USAGE, "VIADUCT_SPARE is '%s'; it must be auto or off", wish);
     if (!c->worker || !c->ranks || c->mpirun || a->external_gang ||
         a->worker.argv[0] != a->script.program ||
-        (a->script.own_loop && !strchr(a->script.program, '/')))
+        (a->script.spec && !strchr(a->script.program, '/')))
         return 0;
     rank_place_of(&c->gpus, 0, &first);
     c->spare = spare_open(&(struct spare_setup){.loop = a->loop,
@@ -279,7 +279,7 @@ static int set_up(struct agent *a, struct err *err)
                    a->run.job);
     a->hello.features |= renewal_is_ours(a) ? FEATURE_ACCESS : 0;
     TRY(keys_check_node(a, err));
-    if (a->node == 0 && !a->job.spec.own_loop) /* there the ranks publish checkpoints */
+    if (a->node == 0 && a->job.spec.mode == MODE_LANES) /* there the ranks publish checkpoints */
         TRY(publisher_open(a->loop, &a->log, a->run.path, a->site, a->site_index, &a->job.spec,
                            agent_published, a, &a->publisher, err));
     TRY(take_over(a, err));

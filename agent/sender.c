@@ -189,7 +189,7 @@ static void on_timer(void *arg)
 /* ---- events ---- */
 void sender_open(struct agent *a)
 {
-    if (!agent_is_visiting() || !a->job.spec.torchrun)
+    if (!agent_is_visiting() || a->job.spec.mode != MODE_TORCHRUN)
         return;
     const struct output_consent consent = output_consent_read(a->run.path);
     const enum output_policy policy =

@@ -121,7 +121,7 @@ void audit_check_access(struct audit *a)
     struct err why = ERR_INIT;
     finding_add(a, FINDING_NOTE, "Anyone who can write this folder controls the %s.",
                 a->is_joined ? "site" : "run");
-    if (a->spec->torchrun)
+    if (a->spec->mode == MODE_TORCHRUN)
         finding_add(
             a, job_training_sites(a->spec) > 1 ? FINDING_ATTENTION : FINDING_NOTE,
             "Each site that trains can run code at the others (parallel: torchrun), because the "

@@ -74,7 +74,7 @@ void audit_check_data(struct audit *a)
                         "that may. It can see what that site's script prints.",
                         site, source->name);
     }
-    if (spec->torchrun)
+    if (spec->mode == MODE_TORCHRUN)
         finding_add(a, FINDING_UNCHECKED,
                     "The program opens its data by itself, and can send samples to any site.");
     else if (spec->worker.program)

@@ -8,7 +8,7 @@
 static bool may_span_hosts(const struct job_spec *spec, const struct job_site *site)
 {
     if (job_written_via(site) == VIA_JOIN)
-        return site->ranks > 1 || !spec->own_loop;
+        return site->ranks > 1 || spec->mode == MODE_LANES;
     return site->via == VIA_MPIRUN && site->ranks > 1;
 }
 
@@ -36,8 +36,8 @@ void audit_check_links(struct audit *a)
                 "certificate at both ends. No setting turns that off.");
     for (unsigned i = 0; i < a->spec->site_count; i++) {
         const struct job_site *site = &a->spec->sites[i];
-        bool through_library =
-            a->spec->own_loop || job_model_ranks(a->spec) > 1 || job_required_gpus(site) > 0;
+        bool through_library = a->spec->mode != MODE_LANES || job_model_ranks(a->spec) > 1 ||
+                               job_required_gpus(site) > 0;
         if (site->ranks == 0)
             continue;
         if (site->nodes > 1 && through_library)

@@ -118,7 +118,7 @@ void audit_check_storage(struct audit *a)
         finding_add(a, FINDING_ATTENTION,
                     "The settings have no key (encryption.key), so new checkpoints and models are "
                     "stored in plain.");
-    if (spec->torchrun)
+    if (spec->mode == MODE_TORCHRUN)
         finding_add(
             a, FINDING_ATTENTION,
             "The program's own folder (%s) is not encrypted, at any site. A key protects only "

@@ -181,8 +181,8 @@ static bool place_all(struct state *t, bool is_held)
     const struct backup_restore *r = t->r;
     unsigned having = 0;
     for (unsigned i = 0; i < r->spec->site_count; i++)
-        if (r->sites >> i & 1 &&
-            (is_on_disk(t, r->spec->sites[i].name) || (r->spec->own_loop && place(t, i, true))))
+        if (r->sites >> i & 1 && (is_on_disk(t, r->spec->sites[i].name) ||
+                                  (r->spec->mode != MODE_LANES && place(t, i, true))))
             having |= 1U << i;
     if (t->failure.code ||
         !(having || is_held || place(t, (unsigned)__builtin_ctz(r->sites), false)))

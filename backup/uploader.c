@@ -193,7 +193,7 @@ static int serve(struct job *job, const char *run_dir, const char *option, const
         return request_answer(run_dir, &job->spec, value, err);
     TRY(prepare(&u, run_dir, &job->spec, value, err));
     u.sync.reread = REREAD_NEWEST;
-    if (job->spec.own_loop && job_training_sites(&job->spec) > 1 && !u.sync.is_hub)
+    if (job->spec.mode != MODE_LANES && job_training_sites(&job->spec) > 1 && !u.sync.is_hub)
         u.sync.lockstep = &job->spec;
     return follow(&u, err);
 }

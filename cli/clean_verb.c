@@ -202,7 +202,7 @@ static int clean(const struct args *a, enum clean_kind kind, struct job *job, st
     (void)snprintf(path, sizeof path, "%s/spec.yaml", dir);
     if (job_load(job, path, NULL, 0, false, err) < 0)
         return err_wrap(err, "without its spec, the files of %s cannot be told from yours", dir);
-    if (!job->spec.torchrun)
+    if (job->spec.mode != MODE_TORCHRUN)
         return err_set(err, ERR_USAGE,
                        "this command is only for `parallel: torchrun`; in this run, "
                        "checkpoint.keep limits the checkpoints");

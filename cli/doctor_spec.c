@@ -106,7 +106,7 @@ static bool check_python(struct checkup *c, const struct role *r, bool has_gpus)
     struct err err = ERR_INIT;
     char said[8192];
     if (!end || strcmp(end, ".py") != 0) {
-        if (r->spec->torchrun || job_worker_is_python(w))
+        if (r->spec->mode == MODE_TORCHRUN || job_worker_is_python(w))
             lacks(doctor_add(c, "Python", false, "the training script"),
                   "not checked, because worker.program is not a .py file",
                   "add worker.program=SCRIPT.py to this command");
@@ -238,7 +238,7 @@ static void check_launchers(struct checkup *c, const struct role *r)
         pods = pods || r->spec->sites[i].kubernetes.on;
     }
     if (mpi)
-        doctor_check(c, r->spec->own_loop ? "Open MPI" : "Open MPI|MPI plugin", true);
+        doctor_check(c, r->spec->mode != MODE_LANES ? "Open MPI" : "Open MPI|MPI plugin", true);
     if (r->submits && doctor_check(c, "Slurm", true))
         doctor_check(c, "Slurm cluster", true);
     if (!pods)
@@ -313,7 +313,7 @@ int doctor_check_spec(struct checkup *c, const struct job_spec *spec, const stru
     if (!r.submits && run_check_file_limits("doctor", spec, r.joined, &why) < 0)
         lacks(doctor_add(c, "connections", true, "this number of ranks"), why.text,
               "raise the limit of open files with ulimit -n");
-    if (spec->own_loop && (r.trains || (spec->encryption.key && !r.submits)))
+    if (spec->mode != MODE_LANES && (r.trains || (spec->encryption.key && !r.submits)))
         check_shared_memory(c, &r);
     else if (r.trains)
         doctor_check(c, "/dev/shm", false);

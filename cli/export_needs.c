@@ -55,10 +55,11 @@ void export_needs_warn(const struct job_spec *spec)
     struct err ignored = ERR_INIT; /* the run asks again before its first step */
     const char *program = spec->worker.program, *formats = job_worker_exports(spec, 0),
                *end = program ? strrchr(program, '.') : NULL;
-    if (!spec->torchrun && (!end || strcmp(end, ".py") != 0))
+    if (spec->mode != MODE_TORCHRUN && (!end || strcmp(end, ".py") != 0))
         return;
     struct job_worker worker = spec->worker;
-    worker.own_loop = spec->torchrun ? spec : NULL; /* so that a command gets a Python too */
+    worker.spec =
+        spec->mode == MODE_TORCHRUN ? spec : NULL; /* so that a command gets a Python too */
     snprintf(words, sizeof words, "%s%s", formats ? formats : "",
              wants_imatrix(spec) ? ",imatrix" : "");
     if (formats && export_needs(&worker, words, lacks, sizeof lacks, &ignored) == 0)

@@ -183,8 +183,8 @@ static void decide(const struct reading *r, bool is_command, struct init_mode *m
     bool trainer =
         !r->has_launcher && r->framework && r->trainer && (!r->own_trainer || r->settings);
     m->calls_viaduct = r->imports_viaduct && (r->calls_viaduct || !r->asks_viaduct);
-    m->torchrun = !m->calls_viaduct &&
-                  (trainer ? r->unfit != NULL : r->distributed || is_command || !r->has_loop);
+    bool is_unchanged = trainer ? r->unfit != NULL : r->distributed || is_command || !r->has_loop;
+    m->mode = is_unchanged && !m->calls_viaduct ? MODE_TORCHRUN : MODE_SCRIPT;
     if (m->calls_viaduct)
         snprintf(m->why, sizeof m->why, "it imports Viaduct");
     else if (trainer && r->unfit)
@@ -241,9 +241,9 @@ struct init_mode init_mode_of(const char *program, enum init_program kind, char 
 
 void init_mode_follow(struct init_mode *mode, const struct recipe *recipe)
 {
-    if (mode->torchrun || !recipe->resumes || recipe->lacks.count)
+    if (mode->mode == MODE_TORCHRUN || !recipe->resumes || recipe->lacks.count)
         return;
-    mode->torchrun = true;
+    mode->mode = MODE_TORCHRUN;
     snprintf(mode->why, sizeof mode->why,
              "it builds a trainer that resumes from its own saves. With `parallel: script`, "
              "Viaduct would adapt the trainer, and restart it from memory");
@@ -253,7 +253,7 @@ void init_mode_keep_unchanged(struct init_mode *mode, const char *why)
 {
     if (mode->calls_viaduct)
         return;
-    mode->torchrun = true;
+    mode->mode = MODE_TORCHRUN;
     snprintf(mode->why, sizeof mode->why, "%s", why);
 }
 
@@ -268,14 +268,14 @@ static void print_words(const char *title, const struct recipe_words *words)
 void init_print_mode(const struct init_mode *mode, const struct recipe *recipe, bool has_args)
 {
     fprintf(stderr, "chose `parallel: %s` for the program, because %s.\n",
-            mode->torchrun ? "torchrun" : "script", mode->why);
+            mode->mode == MODE_TORCHRUN ? "torchrun" : "script", mode->why);
     if (recipe->lacks.count)
-        fputs(mode->torchrun ? "\nBefore you start:\n"
-                             : "\nOnly if you change to `parallel: torchrun`:\n",
+        fputs(mode->mode == MODE_TORCHRUN ? "\nBefore you start:\n"
+                                          : "\nOnly if you change to `parallel: torchrun`:\n",
               stderr);
     for (unsigned i = 0; i < recipe->lacks.count; i++)
         fprintf(stderr, "  - %s.\n", recipe->lacks.item[i]);
-    if (!mode->torchrun)
+    if (mode->mode != MODE_TORCHRUN)
         return;
     if (recipe->more_args.count)
         print_words("\nAdded to worker.args:", &recipe->more_args);

@@ -7,7 +7,8 @@
 enum init_program { INIT_SCRIPT, INIT_COMMAND, INIT_MODULE };
 
 struct init_mode {
-    bool torchrun, calls_viaduct;
+    enum run_mode mode;
+    bool calls_viaduct;
     char why[400];
     char resume_option[48]; /* such as --resume; "": none was found */
 };

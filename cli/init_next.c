@@ -57,9 +57,9 @@ void init_print_next(const struct job_spec *spec, const char *file)
     bool hub = job_has_hub(spec), slurm = spec->sites[0].via == VIA_SLURM;
     shell_quote(word, sizeof word, file);
     fprintf(stderr, "\nNext%s:\n  viaduct doctor %s\n", hub ? ", on the hub" : "", word);
-    if (spec->torchrun)
+    if (spec->mode == MODE_TORCHRUN)
         fprintf(stderr, "  viaduct validate %s\n", word);
-    if (spec->own_loop && !hub && !slurm)
+    if (spec->mode != MODE_LANES && !hub && !slurm)
         fprintf(stderr, "  viaduct rehearse %s\n", word);
     fprintf(stderr, "  viaduct %s %s\n", slurm ? "submit" : "run", word);
     if (slurm && spec->coordinator_door && !spec->has_gateway_for_ssh)

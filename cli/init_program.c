@@ -105,22 +105,22 @@ static void print_saves(FILE *out, const struct job_init *w, const struct recipe
 void init_print_program(FILE *out, const struct job_init *what, char *const *args,
                         const struct recipe *recipe, struct batch *batch)
 {
-    const bool has_lines = what->torchrun || batch;
+    const bool has_lines = what->mode == MODE_TORCHRUN || batch;
     fprintf(out, "viaduct: v1\nname: %s\n%sworker:%sprogram: ", what->name,
-            what->torchrun
+            what->mode == MODE_TORCHRUN
                 ? "parallel: torchrun    # the unchanged program; its ranks span all sites\n"
                 : "",
             has_lines ? "\n  " : " {");
     print_word(out, what->module ? "python3" : what->script);
     if (has_lines) {
         fputs("\n  ", out);
-        print_args(out, what, args, what->torchrun ? &recipe->more_args : NULL, batch);
+        print_args(out, what, args, what->mode == MODE_TORCHRUN ? &recipe->more_args : NULL, batch);
         fputs("\n", out);
         if (batch)
             init_print_items(out, batch, BATCH_ENV, "  env:\n", "    ");
         if (what->ssh)
             fputs("  # inputs: [data, models/base]    # data and models that the host gets\n", out);
-        if (what->torchrun)
+        if (what->mode == MODE_TORCHRUN)
             print_saves(out, what, recipe);
     } else if (what->module || *args) {
         fputs(", ", out);

@@ -442,14 +442,14 @@ static int init_torch(const struct args *a, struct job_init *what, struct draft 
         init_mode_keep_unchanged(&mode, d->batch ? "it runs in a batch script today"
                                                  : "a site with `via: ssh` needs that mode");
     what->module = f.kind == INIT_MODULE;
-    what->torchrun = mode.torchrun;
+    what->mode = mode.mode;
     TRY(make(what, d, err));
     if (own && !mode.calls_viaduct) {
         if (f.kind == INIT_SCRIPT) /* the draft does not lie beside the script yet */
             d->job.spec.worker.program = f.script;
         recipe_propose(&d->job.spec, &d->recipe);
         init_mode_follow(&mode, &d->recipe);
-        what->torchrun = mode.torchrun;
+        what->mode = mode.mode;
         TRY(make(what, d, err));
     }
     int rc = own ? 0 : write_new(f.script, init_script, strlen(init_script), "folder", err);

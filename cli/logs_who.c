@@ -98,11 +98,13 @@ static bool explain_joined(const char *run_dir, const struct job_spec *spec,
     (void)snprintf(log_dir, sizeof log_dir, "%s/log", run_dir);
     const enum output_policy policy = output_policy_read(log_dir, site->name);
     const bool wants_ranks = names_rank_of(found->who, site);
-    if (!spec->torchrun || !wants_ranks) {
-        if (spec->torchrun && found->has_lines)
+    if (spec->mode != MODE_TORCHRUN || !wants_ranks) {
+        if (spec->mode == MODE_TORCHRUN && found->has_lines)
             return false;
-        (void)fprintf(stderr, "viaduct logs: site %s keeps %s on its own machine; %s\n", site->name,
-                      spec->torchrun ? "the logs of Viaduct's own processes" : "its logs", there);
+        (void)fprintf(
+            stderr, "viaduct logs: site %s keeps %s on its own machine; %s\n", site->name,
+            spec->mode == MODE_TORCHRUN ? "the logs of Viaduct's own processes" : "its logs",
+            there);
     } else if (policy == OUTPUT_POLICIES) {
         (void)fprintf(stderr,
                       "viaduct logs: site %s has sent no output so far; if it has joined, %s\n",
@@ -114,7 +116,7 @@ static bool explain_joined(const char *run_dir, const struct job_spec *spec,
             site->name, output_policy_cause(policy), there,
             may_agree ? ", or let it join with --logs send" : "");
     }
-    return !spec->torchrun || !wants_ranks || policy != OUTPUT_SENT;
+    return spec->mode != MODE_TORCHRUN || !wants_ranks || policy != OUTPUT_SENT;
 }
 
 static int explain(const char *run_dir, const struct job_spec *spec, const struct logs_found *found,

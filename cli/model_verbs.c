@@ -340,7 +340,8 @@ static int export_with_recovery(const char *run, struct job *job, const struct a
         job_fini(job);
         return rc < 0 ? err_print("export", &err) : 0;
     }
-    job->spec.recovery.from_disk = job->spec.torchrun; /* as this command's first export does */
+    job->spec.recovery.from_disk =
+        job->spec.mode == MODE_TORCHRUN; /* as this command's first export does */
     int code = run_recovery(run, job);
     if (code == 0 && !is_completed(second)) /* it was stopped, and has said so */
         return err_exit_code(ERR_TEMPORARY);

@@ -65,10 +65,10 @@ int plan_model_read(const struct args *a, const struct job_spec *spec, struct pl
                                 .step_ms = 1e3 * step_s};
     if (!model)
         return 0;
-    if (!spec->own_loop)
+    if (spec->mode == MODE_LANES)
         return err_set(err, ERR_USAGE,
                        "--model needs a spec with `parallel: script` or `torchrun`");
-    if (spec->torchrun && (!args_value(a, "--link") || args_value(a, "--state")))
+    if (spec->mode == MODE_TORCHRUN && (!args_value(a, "--link") || args_value(a, "--state")))
         return err_set(err, ERR_USAGE,
                        "with `parallel: torchrun` the program decides its memory, so --model "
                        "predicts only the step. Give --link and --step-time, and no --state");

@@ -21,12 +21,12 @@ static int plan_of_script(struct job *job, bool in_place, struct run_plan **out,
     struct script_probe probe = {0};
     struct scratch scratch = {0};
     struct err why = ERR_INIT;
-    if (spec->torchrun)
+    if (spec->mode == MODE_TORCHRUN)
         return run_plan_make_script(
             spec, NULL,
             "an unchanged program cannot be ended after a few steps, so it was not started", out,
             err);
-    if (!spec->own_loop || !job_worker_is_python(&spec->worker))
+    if (spec->mode == MODE_LANES || !job_worker_is_python(&spec->worker))
         return run_plan_make_script(spec, NULL, NULL, out, err);
     fprintf(stderr, "starting %s for a few steps to measure it\n", spec->worker.program);
     /* It makes whole steps here, with all that the script saves in them. */

@@ -87,7 +87,8 @@ static unsigned callers_max(const struct job_spec *spec)
 {
     unsigned callers = 0, per_rank = CALLERS_PER_RANK;
     for (const struct job_site *s = spec->sites; s < spec->sites + spec->site_count; s++)
-        if (spec->torchrun && s->via != VIA_JOIN) /* program and parent dial each server */
+        if (spec->mode == MODE_TORCHRUN &&
+            s->via != VIA_JOIN) /* program and parent dial each server */
             per_rank += 2 * (s->ps_shards + 1);
     for (const struct job_site *s = spec->sites; s < spec->sites + spec->site_count; s++)
         if (s->via == VIA_JOIN)

@@ -157,11 +157,12 @@ static int drain_site(const struct args *a, const struct rundir *run, const stru
         return 0;
     }
     fprintf(stderr, "site %s leaves the run; %s\n", job->spec.sites[site].name,
-            gives_up             ? "the run no longer waits for its checkpoints"
-            : job->spec.torchrun ? "the program is first asked to save"
-            : hub                ? "if no other site has the state, it saves a checkpoint first"
-            : job->spec.own_loop ? "the other sites continue with a smaller global batch"
-                                 : "the other sites have taken over its lanes and replicas");
+            gives_up                          ? "the run no longer waits for its checkpoints"
+            : job->spec.mode == MODE_TORCHRUN ? "the program is first asked to save"
+            : hub ? "if no other site has the state, it saves a checkpoint first"
+            : job->spec.mode != MODE_LANES
+                ? "the other sites continue with a smaller global batch"
+                : "the other sites have taken over its lanes and replicas");
     return 0;
 }
 

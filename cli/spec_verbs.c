@@ -90,7 +90,7 @@ int verb_validate(int argc, char **argv)
         if (export_check_labels(&job->spec, NULL, &err) < 0)
             fprintf(stderr, "viaduct validate: warning: %s\n", err.text);
         cli_warn_of_unrequested_gpus("validate", &job->spec);
-        if (job->spec.torchrun) {
+        if (job->spec.mode == MODE_TORCHRUN) {
             recipe_warn(job);
             tell_of_torchrun(&job->spec);
         }

@@ -8,6 +8,7 @@
 
 #include <stdint.h>
 #include "base/leader.h"
+#include "base/mode.h"
 #include "base/moves.h"
 #include "base/notice_kinds.h"
 #include "net/msg.h"
@@ -172,8 +173,8 @@ struct core_config {
     uint64_t wait_ms;         /* own loop: for a site that is away; or WAIT_FOREVER_MS */
     uint32_t quorum;          /* own loop: sites that begin the grace of a round; 0: none */
     struct takeover takeover; /* of a hub; leader 0: it has begun the run itself */
-    bool torchrun;            /* own loop: see core_torchrun.c */
-    uint64_t grace_ms;        /* torchrun: for a save on request */
+    enum run_mode mode;
+    uint64_t grace_ms; /* torchrun: for a save on request */
     /* own loop: the joined sites of the last step, and those of them that are not back since
      * `viaduct run` has started again; see core_own_sites.c. given_up: and in no step since */
     struct returns {

@@ -63,7 +63,7 @@ static void try_again(struct core *c, struct core_out *out, const struct msg_fai
 /* ---- a site that has found itself faulty: its ranks report ERR_CORRUPT ---- */
 static bool goes_on_without(const struct core *c, unsigned site)
 {
-    return own_has_lane(c, site) && !c->config.torchrun && c->phase <= CORE_RUNNING &&
+    return own_has_lane(c, site) && c->config.mode != MODE_TORCHRUN && c->phase <= CORE_RUNNING &&
            !own_closed(c) && own_can_spare(c, site) && !own_holds_source(c, site) && RULE_OWNFAULTY;
 }
 
@@ -100,7 +100,7 @@ void errors_reported(struct core *c, struct core_out *out, const struct msg_fail
         return;
     if (may_pass && c->stopping) /* the signal that stops the run may have caused it */
         core_event(c, out, "error at stop", m->who, "%s", m->text);
-    else if (may_pass && (c->config.torchrun || gets_another_try(c, site, m->code)))
+    else if (may_pass && (c->config.mode == MODE_TORCHRUN || gets_another_try(c, site, m->code)))
         try_again(c, out, m);
     else if (worker && m->code == ERR_CORRUPT && goes_on_without(c, site))
         dismiss(c, out, site, m->text);

@@ -65,7 +65,8 @@ static void asks_for_state(struct core *c, unsigned site)
 {
     const struct line *l = &c->line[0];
     const uint8_t others = c->own.with_state & (uint8_t)~(1U << site);
-    if (l->round > l->ring_first && c->own.step > 0 && !own_closed(c) && !c->config.torchrun &&
+    if (l->round > l->ring_first && c->own.step > 0 && !own_closed(c) &&
+        c->config.mode != MODE_TORCHRUN &&
         l->ring[(l->round - 1) % RING_ROUNDS].record.totals.with_state & others)
         c->own.with_state = others;
 }

@@ -13,7 +13,8 @@ static uint64_t newest_step(const struct own *own)
 
 static bool takes_part(const struct core *c, unsigned site)
 {
-    return own_is_there(c, site) && (!c->config.torchrun || torchrun_whole_world(c) >> site & 1);
+    return own_is_there(c, site) &&
+           (c->config.mode != MODE_TORCHRUN || torchrun_whole_world(c) >> site & 1);
 }
 
 void harm_tick(struct core *c)
@@ -27,7 +28,7 @@ void harm_tick(struct core *c)
             e->sites |= bit;
         if (e->sites & bit && !takes_part(c, i)) {
             /* A site of an own loop only asks for the state in its first step. */
-            e->after_step[i] = newest_step(&c->own) + !c->config.torchrun;
+            e->after_step[i] = newest_step(&c->own) + (c->config.mode != MODE_TORCHRUN);
         } else if (core_own_checkpoint(c).step > e->after_step[i]) {
             e->sites &= (uint8_t)~bit;
             e->added &= (uint8_t)~bit;
@@ -40,7 +41,7 @@ void harm_tick(struct core *c)
  * must have no step of the site. */
 static uint8_t suspects_of(const struct core *c, unsigned sender, enum notice_effect effect)
 {
-    if (c->config.torchrun)
+    if (c->config.mode == MODE_TORCHRUN)
         return UINT8_MAX;
     if (effect == NOTICE_STOPS_OR_SENDS_AWAY)
         return (uint8_t)(1U << sender);

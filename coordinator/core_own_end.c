@@ -242,7 +242,7 @@ bool own_keep(struct core *c, struct core_out *out, enum stop_why why, int code,
     if (own->keeps && !hub_pauses(c))
         return true;
     if (code == ERR_DIVERGED || !own->trained || own->step == 0 || !RULE_OWNSAVE ||
-        c->config.torchrun || /* only its program can save */
+        c->config.mode == MODE_TORCHRUN || /* only its program can save */
         !(e.sites & ~(have_step(c) | own->answered))) {
         settle_copies(c, out, true);
         return false;
@@ -383,7 +383,8 @@ static bool can_repeat(const struct core *c)
         bool can_start = c->agent[i].joined && c->next.gang[i].wanted && !(c->own.asked >> i & 1);
         can = can || (relied_on(c, 1U << i) && (own_is_there(c, i) || can_start));
     }
-    return can && !c->config.torchrun && c->deaths.rollbacks < RELAUNCH_LIMIT && RULE_OWNREPEAT;
+    return can && c->config.mode != MODE_TORCHRUN && c->deaths.rollbacks < RELAUNCH_LIMIT &&
+           RULE_OWNREPEAT;
 }
 
 static void end_finished(struct core *c, struct core_out *out)

@@ -114,7 +114,7 @@ void own_first_view(struct core *c)
             continue;
         if ((c->config.wait_ms == WAIT_FOREVER_MS && takeover_expects(c, i)) ||
             (has_hub(c) && c->own.with_state >> i & 1) || brings_source(c, i) ||
-            c->config.torchrun || own_must_return(c, i))
+            c->config.mode == MODE_TORCHRUN || own_must_return(c, i))
             c->next.gang[i].wanted = c->next.gang[i].ranks > 0;
     }
 }
@@ -150,7 +150,8 @@ static bool alone_has_state(const struct core *c, unsigned site)
 void own_lane_lost(struct core *c, struct core_out *out, unsigned site, const char *why)
 {
     const struct process_id who = {.role = ROLE_AGENT, .site = (uint8_t)site};
-    if (!own_has_lane(c, site) || own_closed(c) || c->config.torchrun) /* its ranks say so */
+    if (!own_has_lane(c, site) || own_closed(c) ||
+        c->config.mode == MODE_TORCHRUN) /* its ranks say so */
         return;
     core_event(c, out, "lane lost", who,
                "%s; the other sites go on without it, with a smaller global batch", why);
@@ -197,7 +198,8 @@ static bool may_bring_state(const struct core *c, unsigned site)
 /* A script that starts at all sites at once is not away where it takes longer. */
 static uint64_t limit_ms(const struct core *c, unsigned site)
 {
-    if (c->config.torchrun && c->agent[site].sent_away && c->config.wait_ms != WAIT_FOREVER_MS)
+    if (c->config.mode == MODE_TORCHRUN && c->agent[site].sent_away &&
+        c->config.wait_ms != WAIT_FOREVER_MS)
         return 0; /* it has said that it leaves */
     bool starts =
         (c->own.starting >> site & 1 || may_bring_state(c, site)) && c->agent[site].joined;

@@ -90,7 +90,7 @@ bool core_site_answers(const struct core *c, unsigned site)
 
 static bool may_have_seals(const struct core *c, unsigned site)
 {
-    return c->own.with_state >> site & 1 && !c->config.torchrun;
+    return c->own.with_state >> site & 1 && c->config.mode != MODE_TORCHRUN;
 }
 
 static bool another_has_state(const struct core *c, unsigned site)
@@ -126,7 +126,7 @@ bool core_site_is_awaited(const struct core *c, unsigned site)
 /* The log may still credit a site with what its earlier machine had. So it must show it. */
 static bool has_taken_over(const struct core *c, unsigned site, unsigned from)
 {
-    if (c->config.torchrun) /* a world has no seals, only checkpoints */
+    if (c->config.mode == MODE_TORCHRUN) /* a world has no seals, only checkpoints */
         return c->hub.succession[site].saved_by == c->next.gang[site].incarnation &&
                hub_newest_at(c, site) >= hub_newest_at(c, from);
     return c->hub.succession[site].has_trained && another_has_state(c, from);
@@ -148,7 +148,7 @@ bool core_site_hands_over(const struct core *c, unsigned site)
 /* A disk image has the key, but lacks the later checkpoints. */
 static bool is_same_machine(const struct core *c, const struct applicant *a)
 {
-    bool is_older = has_hub(c) && !c->config.torchrun &&
+    bool is_older = has_hub(c) && c->config.mode != MODE_TORCHRUN &&
                     hub_newest_at(c, a->site) > saved_elsewhere(c, a, true);
     return a->changes_over || (a->is_holder && !(is_older && RULE_NEXTCOPY));
 }
@@ -174,7 +174,8 @@ static bool may_lose_steps(const struct core *c, const struct applicant *a)
 static bool has_only_checkpoints(const struct core *c, const struct applicant *a)
 {
     const uint64_t safe_step = saved_elsewhere(c, a, true);
-    const unsigned under_way = a->stored_step > 0 || (c->config.torchrun && safe_step > 0);
+    const unsigned under_way =
+        a->stored_step > 0 || (c->config.mode == MODE_TORCHRUN && safe_step > 0);
     unsigned only_here = 0;
     for (unsigned i = 0; i < c->own.copies_count; i++)
         only_here += c->own.copies[i].saved >> a->site & 1 && c->own.copies[i].step > safe_step;

@@ -17,7 +17,7 @@ static uint8_t moved(const struct core *c, const struct msg_plan *plan, uint8_t 
 void hub_follow_sites(struct core *c, const struct msg_plan *plan)
 {
     struct own *own = &c->own;
-    if (has_hub(c) && c->config.torchrun && c->hub.site_name[HUB_SITE][0]) {
+    if (has_hub(c) && c->config.mode == MODE_TORCHRUN && c->hub.site_name[HUB_SITE][0]) {
         for (struct own_copies *k = own->copies; k < own->copies + own->copies_count; k++) {
             k->saved = moved(c, plan, k->saved);
             k->refused = moved(c, plan, k->refused);

@@ -20,7 +20,7 @@ static struct members members_in(const struct core *c, const struct view *v)
 {
     const struct record *r = line_record(&c->line[0], core_round(c) - 1);
     struct members m = {0};
-    if (!c->config.torchrun || !r || r->totals.own.flags & OWN_MEETS || own_closed(c))
+    if (c->config.mode != MODE_TORCHRUN || !r || r->totals.own.flags & OWN_MEETS || own_closed(c))
         return m;
     for (const struct name *name = r->cover; name < r->cover + r->cover_count; name++) {
         const unsigned site = name_home(name);

@@ -15,7 +15,7 @@ static void send_wish(struct core *c, struct core_out *out, struct process_id to
 
 void torchrun_rank_joined(struct core *c, struct core_out *out, struct process_id who)
 {
-    if (c->config.torchrun)
+    if (c->config.mode == MODE_TORCHRUN)
         send_wish(c, out, who);
 }
 

@@ -32,8 +32,8 @@ static uint64_t heard_ms(const struct core *c, unsigned site)
 static bool may_pause(const struct core *c, unsigned site)
 {
     const struct program_end *e = &c->own.ending;
-    return c->config.torchrun && !c->config.silence_ms && own_has_lane(c, site) && !own_closed(c) &&
-           !e->leaving && (!c->stopping || heard_ms(c, site) > e->asked_ms);
+    return c->config.mode == MODE_TORCHRUN && !c->config.silence_ms && own_has_lane(c, site) &&
+           !own_closed(c) && !e->leaving && (!c->stopping || heard_ms(c, site) > e->asked_ms);
 }
 
 /* It begins well before the lease of any process ends. */

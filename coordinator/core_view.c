@@ -403,7 +403,7 @@ void gang_died(struct core *c, struct core_out *out, unsigned site, bool counts,
             copy_enter(&c->next.shard[s], 0, COPY_NONE);
         c->wants_ram_base = true;
     }
-    if (counts && c->config.torchrun && !parked)
+    if (counts && c->config.mode == MODE_TORCHRUN && !parked)
         torchrun_death(c, out, site, why);
     else if (relaunches > RELAUNCH_LIMIT && counts)
         deaths_too_many(c, out, site, why);
@@ -411,7 +411,7 @@ void gang_died(struct core *c, struct core_out *out, unsigned site, bool counts,
 
 void slot_joined(struct core *c, struct core_out *out, unsigned slot)
 {
-    bool role = c->config.torchrun; /* each server relays messages there */
+    bool role = c->config.mode == MODE_TORCHRUN; /* each server relays messages there */
     c->next.slot[slot].up = true;
     for (unsigned s = 0; s < c->next.shard_count; s++) {
         struct view_shard *vs = &c->next.shard[s];

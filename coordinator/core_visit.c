@@ -210,7 +210,8 @@ void send_away(struct core *c, struct core_out *out, unsigned site, enum stop_wh
         c->config.returns.trained &= (uint8_t)~(1U << site);
         c->config.returns.awaited &= (uint8_t)~(1U << site);
     }
-    bool is_awaited = how != STOP_DRAINED || own_holds_source(c, site) || c->config.torchrun ||
+    bool is_awaited = how != STOP_DRAINED || own_holds_source(c, site) ||
+                      c->config.mode == MODE_TORCHRUN ||
                       (c->agent[site].was_signalled && own_cannot_do_without(c, site));
     (is_awaited ? site_gone : site_left)(c, out, site, why);
     hub_lost_state(c, site); /* its agent removes the seals */

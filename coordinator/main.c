@@ -447,7 +447,7 @@ static int set_up(struct shell *s, struct err *err)
     char path[700];
     snprintf(path, sizeof path, "%s/spec.yaml", s->run.path);
     TRY(job_load(&s->job, path, NULL, 0, false, err));
-    s->history.own = s->job.spec.own_loop;
+    s->history.own = s->job.spec.mode != MODE_LANES;
     TRY(loop_new(&s->loop, err));
     s->started_ms = loop_now_ms(s->loop);
     uint64_t died_ms = last_written_ms(s);

@@ -33,7 +33,7 @@ void overhead_see(struct overhead *o, const struct job_spec *spec, const double 
     double seconds[TIME_PARTS];
     memcpy(seconds, window, sizeof seconds);
     /* An unchanged program's sums cross during its backward pass, whose length is not known. */
-    if (spec->torchrun && spec->between.mode != BETWEEN_LOCAL) {
+    if (spec->mode == MODE_TORCHRUN && spec->between.mode != BETWEEN_LOCAL) {
         double hidden_s = fmin(seconds[TIME_BETWEEN], BACKWARD_PER_FORWARD * seconds[TIME_COMPUTE]);
         seconds[TIME_BETWEEN] -= hidden_s;
         seconds[TIME_COMPUTE] += hidden_s;

@@ -162,7 +162,7 @@ static void send_manifest(struct shell *s, struct process_id to, const struct ch
 static void tell_view(struct shell *s, const struct view *v)
 {
     char text[TEXT_LIMIT];
-    const bool has_shards = !s->job.spec.torchrun; /* its servers only relay */
+    const bool has_shards = s->job.spec.mode != MODE_TORCHRUN; /* its servers only relay */
     size_t n =
         (size_t)snprintf(text, sizeof text, "view %u, generation %u, base %" PRIu64 "%s", v->number,
                          v->generation, v->base, has_shards ? ", in-sync replicas:" : "");
@@ -304,14 +304,14 @@ static void on_own_committed(struct shell *s, const struct record *r)
         shell_report_committed(s, r);
     if (moved >= 0 || was_asked_back(s, r->totals.own.step))
         return;
-    if (!s->job.spec.torchrun) /* there a notice says more */
+    if (s->job.spec.mode != MODE_TORCHRUN) /* there a notice says more */
         shell_event(s, "went back", "coordinator", 0,
                     "the sites repeat %" PRId64 " steps, because none of them has a newer state",
                     -moved);
     shell_scrape_lost(s, (uint64_t)-moved);
     if (restarts_added(s->restarts))
         restarts_lost(s->restarts, (uint64_t)-moved);
-    if (s->job.spec.torchrun)
+    if (s->job.spec.mode == MODE_TORCHRUN)
         restarts_were_at(s->restarts, r->totals.own.step + (uint64_t)-moved);
     shell_own_checkpoint(s);
 }
@@ -383,7 +383,7 @@ static void on_core_event(struct shell *s, const struct core_action *a)
         snprintf(cause, sizeof cause, "%s", a->u.event.text);
         restarts_died(s->restarts, who, history_steps(&s->history, a->u.event.step),
                       patterns_mask_text(s->log.mask, cause), loop_now_ms(s->loop));
-        if (s->job.spec.torchrun && id.role == ROLE_WORKER)
+        if (s->job.spec.mode == MODE_TORCHRUN && id.role == ROLE_WORKER)
             restarts_until_step(s->restarts);
         shell_report_soon(s);
     }
@@ -403,7 +403,7 @@ static void on_fail(struct shell *s, const char *text)
 {
     /* a failure that was logged by an earlier coordinator has the text alone */
     shell_error(s, core_failure(s->core) ? core_failure(s->core) : ERR_JOB, text);
-    if (s->job.spec.torchrun)
+    if (s->job.spec.mode == MODE_TORCHRUN)
         tell_reason(s);
     shell_end(s, s->failed_code ? s->failed_code : err_exit_code(ERR_JOB), FLUSH_MS);
 }
@@ -475,7 +475,7 @@ static bool act(struct shell *s, const struct core_action *a)
     case CORE_DISOWN:
         m = shell_member(s, a->to);
         /* Its agent does not kill such a rank, which must first end its program. */
-        if (s->config.torchrun && a->to.role == ROLE_WORKER)
+        if (s->config.mode == MODE_TORCHRUN && a->to.role == ROLE_WORKER)
             send_to(s, m, MSG_STOP, &(struct msg_stop){.why = STOP_FAILED}, NULL);
         if (m)
             link_close(m->link);

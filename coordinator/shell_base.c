@@ -134,12 +134,12 @@ int coordinator_can_resume(const struct job_spec *spec, const struct ckpt_meta *
         return err_set(err, ERR_USAGE,
                        "the checkpoint is an average, and has no optimizer state to resume; start "
                        "a new run from it, with --from and without --resume");
-    if (spec->own_loop != (m->script_json != NULL))
+    if ((spec->mode != MODE_LANES) != (m->script_json != NULL))
         return err_set(err, ERR_USAGE,
                        "the checkpoint was made %s `parallel: script`, and a resume cannot change "
                        "that; start a new run in another --dir",
-                       spec->own_loop ? "without" : "with");
-    if (spec->own_loop) /* its script decides whether there is more to do */
+                       spec->mode != MODE_LANES ? "without" : "with");
+    if (spec->mode != MODE_LANES) /* its script decides whether there is more to do */
         return 0;
     struct job_trained t = {.round = m->step,
                             .pace = m->pace,

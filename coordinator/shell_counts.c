@@ -63,7 +63,7 @@ static double train_loss(const struct shell *s, bool is_running)
     const struct job_spec *spec = &s->job.spec;
     const struct metric_sums *sums = &shell_metrics_steps(s)->sums;
     double mean = sums->weight > 0 ? sums->loss_sum / sums->weight : NAN;
-    if (spec->torchrun) /* its lines have only some losses, and no epochs */
+    if (spec->mode == MODE_TORCHRUN) /* its lines have only some losses, and no epochs */
         return NAN;
     if (has_saved_loss(s))
         mean = s->saved.summary.train_loss;
@@ -139,8 +139,8 @@ void shell_check_lines(struct shell *s)
     const struct summary *saved = &s->saved.summary;
     const uint64_t lined = steps_samples(shell_metrics_steps(s));
     const struct notice notice = {"partial_line", NULL, text, saved->steps};
-    if (!s->history.own || s->job.spec.torchrun || shell_measured_from(s) || !saved->samples ||
-        saved->steps != s->history.own_step || lined == saved->samples)
+    if (!s->history.own || s->job.spec.mode == MODE_TORCHRUN || shell_measured_from(s) ||
+        !saved->samples || saved->steps != s->history.own_step || lined == saved->samples)
         return;
     snprintf(text, sizeof text,
              "up to step %llu, metrics.jsonl has %llu samples, and the report has %llu. %s. Take "

@@ -303,7 +303,7 @@ void shell_tell_unused(struct shell *s, const struct msg_join *m)
     const struct job_spec *spec = &s->job.spec;
     struct job_worker script;
     struct msg_notice n = {.kind = "unused_key"};
-    if (spec->own_loop || !job_worker_of(spec, &script))
+    if (spec->mode != MODE_LANES || !job_worker_of(spec, &script))
         return;
     /* The spec's loader has warned of a Python script. A program may start the built-in worker. */
     if (s->declaration.optimizer.kind != DECLARED_OF_SPEC && job_sets_optimizer(spec) &&

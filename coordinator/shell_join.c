@@ -184,7 +184,7 @@ static void admit(struct shell *s, struct member *me, const struct msg_join *m)
         note_kernels(s, m, who);
         shell_tell_unused(s, m);
     }
-    if (m->who.role == ROLE_AGENT && m->samples_per_pass && s->config.torchrun)
+    if (m->who.role == ROLE_AGENT && m->samples_per_pass && s->config.mode == MODE_TORCHRUN)
         restarts_withdraw(s->restarts, who);
     restarts_back(s->restarts, who, loop_now_ms(s->loop));
     if (m->who.role == ROLE_AGENT && rank_set_has(&s->was_lost[m->who.site], m->who.index)) {

@@ -201,7 +201,7 @@ static void on_failed(struct shell *s, const struct member *me, const struct msg
 /* python/viaduct/torchrun/parent/life.py sends this kind, which is not for people. */
 static void on_notice(struct shell *s, const struct member *me, const struct msg_notice *m)
 {
-    if (s->config.torchrun && strcmp(m->kind, "program/ended") == 0)
+    if (s->config.mode == MODE_TORCHRUN && strcmp(m->kind, "program/ended") == 0)
         core_on_ended(s->core, loop_now_ms(s->loop), me->who, s->out);
     else
         shell_notice(s, me->who, m);

@@ -220,7 +220,7 @@ static void write_own(struct shell *s, bool all)
             break;
         struct metric m = due->metric;
         m.seconds = MAX(m.seconds, st->written.seconds); /* one from the log has none */
-        if (s->job.spec.torchrun) {
+        if (s->job.spec.mode == MODE_TORCHRUN) {
             m.epoch = 0;
             m.lr = NAN;
         }
@@ -278,7 +278,7 @@ static void go_back_with(struct shell *s, const struct record *r, double seconds
     const bool may_repeat =
         s->job.spec.between.mode == BETWEEN_LOCAL && job_training_sites(&s->job.spec) == 1;
     const bool keeps_line = !may_repeat && to->steps.newest.step == step;
-    if (keeps_line || s->job.spec.torchrun || step <= to->measured_from ||
+    if (keeps_line || s->job.spec.mode == MODE_TORCHRUN || step <= to->measured_from ||
         !(r->totals.samples || r->totals.weight > 0))
         return;
     struct metric_values kept = to->newest_values;
@@ -361,7 +361,7 @@ uint64_t shell_planned_steps(const struct shell *s)
 
 static void take_own_value(struct shell *s, struct process_id who, const struct given_value *v)
 {
-    if (s->job.spec.torchrun &&
+    if (s->job.spec.mode == MODE_TORCHRUN &&
         program_take(&s->metrics->program, who.site, v, loop_now_ms(s->loop)))
         return;
     if (strcmp(v->name, LOST_SECONDS) == 0) {
@@ -384,8 +384,9 @@ static void take_own_value(struct shell *s, struct process_id who, const struct 
 static void take_own_times(struct shell *s, struct process_id who, const struct msg_times *m)
 {
     const struct view *v = core_view(s->core);
-    unsigned ranks =
-        s->job.spec.torchrun ? (unsigned)__builtin_popcountll(view_working_lanes(v)) : ranks_of(v);
+    unsigned ranks = s->job.spec.mode == MODE_TORCHRUN
+                         ? (unsigned)__builtin_popcountll(view_working_lanes(v))
+                         : ranks_of(v);
     for (unsigned i = 0; i < m->count; i++)
         times_take(&s->metrics->times, &s->job.spec, who.site, ranks, &m->step[i]);
     shell_note_steps(s, who, m);

@@ -46,7 +46,7 @@ static uint64_t stored_step(const struct shell *s, bool has_saved)
 
 void shell_tell_saved(struct shell *s, bool also_unchanged)
 {
-    if (!s->job.spec.own_loop || !s->job.spec.checkpoint_to_count)
+    if (s->job.spec.mode == MODE_LANES || !s->job.spec.checkpoint_to_count)
         return;
     const struct own_checkpoint newest = core_own_checkpoint(s->core);
     for (unsigned i = 0; i < s->member_end; i++) {
@@ -76,7 +76,7 @@ void shell_note_pods(struct shell *s, const struct member *m, bool joined)
     char path[700];
     struct err err = ERR_INIT;
     const struct job_spec *spec = &s->job.spec;
-    if (m->who.role != ROLE_AGENT || !spec->own_loop || spec->recovery.teacher ||
+    if (m->who.role != ROLE_AGENT || spec->mode == MODE_LANES || spec->recovery.teacher ||
         !spec->sites[m->who.site].kubernetes.on)
         return;
     snprintf(path, sizeof path, PODS_JOINED_FILE, s->run.path, spec->sites[m->who.site].name);

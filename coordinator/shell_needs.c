@@ -23,7 +23,7 @@ static uint64_t copy_bytes(const struct shell *s)
 int shell_send_needs(const struct shell *s, struct link *link, struct err *err)
 {
     const struct job_spec *spec = &s->job.spec;
-    if (!spec->torchrun)
+    if (spec->mode != MODE_TORCHRUN)
         return 0;
     struct msg_notice m = {.kind = NEEDS_SAVES, .step = copy_bytes(s)};
     int rc = link_send(link, MSG_NOTICE, 0, &m, NULL, 0, err);

@@ -124,7 +124,8 @@ static void take(struct shell *s, const struct member *me, const struct msg_prin
 
 static bool may_send(const struct shell *s, const struct member *me)
 {
-    return s->job.spec.torchrun && me->who.role == ROLE_AGENT && shell_visits(s, me->who.site);
+    return s->job.spec.mode == MODE_TORCHRUN && me->who.role == ROLE_AGENT &&
+           shell_visits(s, me->who.site);
 }
 
 void shell_output_take(struct shell *s, const struct member *me, const struct msg_printed *m,

@@ -16,11 +16,11 @@ void shell_set_waits(struct shell *s)
     s->config.wait_ms =
         spec->between.wait_s == WAIT_FOREVER ? WAIT_FOREVER_MS : spec->between.wait_s * 1000ULL;
     s->config.quorum = spec->between.quorum;
-    s->config.torchrun = spec->torchrun;
+    s->config.mode = spec->mode;
     s->config.grace_ms = spec->worker.grace_s * 1000ULL;
-    if (spec->torchrun && !spec->checkpoint_folder)
+    if (spec->mode == MODE_TORCHRUN && !spec->checkpoint_folder)
         s->config.resume_lacks = "checkpoint.folder and no worker.resume_args";
-    else if (spec->torchrun && !spec->worker.resume_args)
+    else if (spec->mode == MODE_TORCHRUN && !spec->worker.resume_args)
         s->config.resume_lacks = "worker.resume_args";
     static_assert(SOURCES_MAX <= sizeof s->config.source_sites, "one entry for each source");
     for (uint32_t i = 0; i < spec->source_count; i++)
@@ -272,7 +272,7 @@ void shell_own_checkpoint(struct shell *s)
         s->saved.path[0] = '\0';
     else if (newest.have)
         find_path(s);
-    if (s->saved.have && !elsewhere && !s->job.spec.torchrun)
+    if (s->saved.have && !elsewhere && s->job.spec.mode != MODE_TORCHRUN)
         read_summary(s);
     else if (s->saved.have && elsewhere)
         shell_recall_summary(s);
@@ -282,7 +282,7 @@ void shell_own_checkpoint(struct shell *s)
 
 const char *shell_checkpoint_doubt(const struct shell *s)
 {
-    if (!s->job.spec.torchrun)
+    if (s->job.spec.mode != MODE_TORCHRUN)
         return NULL;
     if (!s->job.spec.checkpoint_folder)
         return "it holds no save, because the spec has no checkpoint.folder";

@@ -69,7 +69,7 @@ void shell_page_close(struct shell *s)
 
 void shell_resolve_notices(struct shell *s, bool has_stepped)
 {
-    if (!s->job.spec.torchrun || !s->core)
+    if (s->job.spec.mode != MODE_TORCHRUN || !s->core)
         return;
     const bool has_all_copies =
         s->saved.have && !shell_checkpoint_doubt(s) &&

@@ -64,8 +64,7 @@ void shell_report_open(struct shell *s)
     uint8_t digest[SHA256_BYTES];
     r->name = s->job.spec.name;
     r->site_count = s->job.spec.site_count;
-    r->own = s->job.spec.own_loop;
-    r->torchrun = s->job.spec.torchrun;
+    r->mode = s->job.spec.mode;
     r->lanes = s->job.spec.lanes;
     for (uint32_t i = 0; i < s->job.spec.site_count; i++) {
         r->site[i].name = s->job.spec.sites[i].name;
@@ -355,13 +354,13 @@ static void add_own_progress(const struct shell *s, struct text *t, double rate)
     uint64_t step = core_step(s->core), steps = shell_planned_steps(s);
     char lr[NUMBER_TEXT_BYTES];
     bool timed = step > r->first_step && r->last_commit_ms > r->first_commit_ms && steps >= step;
-    bool known = m->step && !s->job.spec.torchrun;
+    bool known = m->step && s->job.spec.mode != MODE_TORCHRUN;
     const struct time_split split = times_split(shell_metrics_time_book(s), &s->job.spec, true);
     char parts[TIME_SPLIT_BYTES];
     add(t, "\"own_loop\":true,\"step_seconds\":%s,", time_split_json(&split, &r->values, parts));
     add_number(t, "epoch", known ? (double)m->epoch : NAN);
     add_number(t, "epochs", s->job.spec.epochs > 0 ? s->job.spec.epochs : NAN);
-    const struct program *p = s->job.spec.torchrun ? shell_program(s) : NULL;
+    const struct program *p = s->job.spec.mode == MODE_TORCHRUN ? shell_program(s) : NULL;
     const double newest_lr = p ? p->lr : known ? m->lr : NAN;
     if (p && (p->is_starting || !step))
         add(t, "\"before_first_step\":true,");
@@ -421,7 +420,8 @@ size_t shell_status(const struct shell *s, bool for_agent, char *out, size_t siz
         phases_find(&core_plan(s->core)->phases, core_round(s->core), &first);
     add(&t, "{\"training_phase\":\"%s\",", training ? phase_name(training->kind) : "");
     /* The core runs on while an unchanged program saves. */
-    const bool saves = s->job.spec.torchrun && s->stop_asked && core_phase(s->core) == CORE_RUNNING;
+    const bool saves =
+        s->job.spec.mode == MODE_TORCHRUN && s->stop_asked && core_phase(s->core) == CORE_RUNNING;
     add(&t, "\"phase\":\"%s\",\"status\":\"%s\",\"step\":%" PRIu64 ",",
         words[saves ? CORE_STOPPING : core_phase(s->core)], shell_outcome(s), core_step(s->core));
     if (s->history.own && !steps)
@@ -586,7 +586,7 @@ void shell_report(struct shell *s, const char *status)
         log_error(&s->log, "%s", err.text);
     else if (!running && page_write(s->run.path, &err) < 0)
         log_error(&s->log, "cannot write the HTML report: %s", err.text);
-    else if (running && s->job.spec.torchrun)
+    else if (running && s->job.spec.mode == MODE_TORCHRUN)
         shell_page_renew(s);
     else if (running && shell_has_committed(s) && !s->report->page_is_ours)
         page_renew(s->run.path);

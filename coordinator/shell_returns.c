@@ -35,7 +35,7 @@ static bool may_take_over(const struct shell *s, unsigned site)
     const struct job_spec *spec = &s->job.spec;
     struct access_entry holder = {0};
     (void)access_holder(s->run.path, spec->sites[site].name, &holder, &(struct err)ERR_INIT);
-    return spec->own_loop && !spec->recovery.teacher && !holder.revoked;
+    return spec->mode != MODE_LANES && !spec->recovery.teacher && !holder.revoked;
 }
 
 void shell_read_returns(struct shell *s)

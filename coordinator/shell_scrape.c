@@ -217,7 +217,7 @@ static void fill_progress(struct shell *s, struct scrape *out)
     out->loss = m.loss;
     out->lr = known ? shorter((float)m.lr) : NAN;
     out->accuracy = m.accuracy;
-    if (s->job.spec.torchrun) { /* only its program knows them */
+    if (s->job.spec.mode == MODE_TORCHRUN) { /* only its program knows them */
         out->round = out->epoch = out->epochs_planned = out->samples = NAN;
         out->loss = shell_program(s)->loss;
         out->lr = shell_program(s)->lr;

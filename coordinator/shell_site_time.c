@@ -15,7 +15,7 @@ void shell_note_presence(struct shell *s, bool is_due)
 {
     struct presence *p = &s->presence;
     const uint64_t now_ms = loop_now_ms(s->loop), took_ms = now_ms - MAX(p->at_ms, s->started_ms);
-    if (!s->job.spec.torchrun || s->superseded || (took_ms < LOOK_MS && !is_due))
+    if (s->job.spec.mode != MODE_TORCHRUN || s->superseded || (took_ms < LOOK_MS && !is_due))
         return;
     p->at_ms = now_ms;
     for (unsigned i = 0; i < s->job.spec.site_count; i++) {
@@ -32,7 +32,7 @@ void shell_note_presence(struct shell *s, bool is_due)
 void shell_note_steps(struct shell *s, struct process_id who, const struct msg_times *m)
 {
     struct timed_step steps[TIMES_LIMIT];
-    if (!s->job.spec.torchrun || s->superseded)
+    if (s->job.spec.mode != MODE_TORCHRUN || s->superseded)
         return;
     const char *name = s->job.spec.sites[who.site].name;
     struct site_presence *p = &s->presence.site[who.site];

@@ -15,7 +15,7 @@ int shell_versions_open(struct shell *s, struct err *err)
 {
     char dir[PATH_MAX];
     const struct version_facts facts = versions_read(s->run.path);
-    if (!s->job.spec.torchrun || !facts.now.current)
+    if (s->job.spec.mode != MODE_TORCHRUN || !facts.now.current)
         return 0;
     struct shell_versions *v = s->versions = calloc(1, sizeof *v);
     CHECK(v != NULL);

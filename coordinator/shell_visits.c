@@ -31,7 +31,7 @@ static struct member *twin_of(struct shell *s, const struct member *me, enum rol
 static bool has_earlier_ranks(struct shell *s, const struct member *me)
 {
     return twin_of(s, me, ROLE_WORKER) ||
-           (s->config.torchrun && !core_site_has_left(s->core, me->who.site));
+           (s->config.mode == MODE_TORCHRUN && !core_site_has_left(s->core, me->who.site));
 }
 
 /* That machine may wake up, and must not have ranks that count. */

@@ -126,7 +126,8 @@ void times_take(struct time_book *b, const struct job_spec *spec, unsigned site,
 
 bool times_measures(const struct job_spec *spec, unsigned part)
 {
-    return spec->torchrun ? part == TIME_COMPUTE || part == TIME_BETWEEN : part != TIME_DATA;
+    return spec->mode == MODE_TORCHRUN ? part == TIME_COMPUTE || part == TIME_BETWEEN
+                                       : part != TIME_DATA;
 }
 
 static double per_step(const struct job_spec *spec, const double seconds[TIME_PARTS], unsigned part,

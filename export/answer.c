@@ -190,7 +190,7 @@ static int read_answer(const json_t *o, struct stage *s, struct err *err)
                        "the script did not make a recovery run, so nothing is published; use the "
                        "Python package of this version of viaduct");
     const json_t *eval = json_object_get(o, "eval"), *trained = json_object_get(o, "trained");
-    if (s->job.spec.torchrun)
+    if (s->job.spec.mode == MODE_TORCHRUN)
         TRY(read_saved(o, s, err));
     TRY(read_verdicts(o, s, err));
     text_shorten(s->verdicts.uncompared, sizeof s->verdicts.uncompared, string(o, "uncompared"));

@@ -58,7 +58,7 @@ static void add_lineage(const struct stage *s, struct page *p)
     /* what a script reads, only the script knows */
     bool evaluated = s->evaluated && !s->script.on, quantized = s->quantized && !s->script.on;
     char batch[16] = "null", lanes[16] = "null"; /* a script with its own loop decides these */
-    if (!s->job.spec.own_loop) {
+    if (s->job.spec.mode == MODE_LANES) {
         snprintf(batch, sizeof batch, "%u", s->job.spec.batch);
         snprintf(lanes, sizeof lanes, "%u", s->job.spec.lanes);
     }
@@ -272,7 +272,7 @@ void card_markdown(const struct stage *s, struct page *p)
     if (s->quantized)
         markdown_ladder(s, p);
     page_add(p, "\n## Lineage\n\nStep %llu", (unsigned long long)s->trained_steps);
-    if (!s->job.spec.torchrun) /* an unchanged program chooses its own */
+    if (s->job.spec.mode != MODE_TORCHRUN) /* an unchanged program chooses its own */
         page_add(p, ", seed %llu", (unsigned long long)s->job.spec.seed);
     page_add(p, ". weights_sha256 `%s`, spec_sha256 `%s`, viaduct " VIADUCT_VERSION ".\n",
              s->weights_sha256, s->spec_sha256);

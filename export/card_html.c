@@ -153,9 +153,9 @@ static void lineage(const struct stage *s, struct page *p)
 {
     const struct model_config *c = &s->model.config;
     char batch[64] = "", seed[32] = "";
-    if (!s->job.spec.torchrun) /* an unchanged program chooses its own */
+    if (s->job.spec.mode != MODE_TORCHRUN) /* an unchanged program chooses its own */
         snprintf(seed, sizeof seed, "seed %llu, ", (unsigned long long)s->job.spec.seed);
-    if (!s->job.spec.own_loop)
+    if (s->job.spec.mode == MODE_LANES)
         snprintf(batch, sizeof batch, "batch %u in %u lanes, ", s->job.spec.batch,
                  s->job.spec.lanes);
     page_add(p,

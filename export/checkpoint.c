@@ -100,9 +100,10 @@ int stage_open_checkpoints(struct stage *s, struct err *err)
     snprintf(root, sizeof root, "%s/ckpt", s->run);
     int rc = ckpt_list(root, all, FOUND_MAX, &count, err);
     if (rc == 0 || count > 0) /* another site's folder may be out of reach */
-        rc = s->job.spec.own_loop ? open_own(s, all, count, err)
-                                  : open_any(s, all, count, s->step, s->generation, &s->model, err);
-    if (rc == 0 && !s->job.spec.own_loop)
+        rc = s->job.spec.mode != MODE_LANES
+                 ? open_own(s, all, count, err)
+                 : open_any(s, all, count, s->step, s->generation, &s->model, err);
+    if (rc == 0 && s->job.spec.mode == MODE_LANES)
         rc = open_trained(s, all, count, err);
     free(all);
     return rc;

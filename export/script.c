@@ -93,15 +93,16 @@ int script_take(struct stage *s, const char *dir, const struct ckpt_manifest *m,
     /* A folder may have many old saves. The export checks the files that it unpacks. */
     TRY((ckpt_is_folder(m) ? ckpt_present : ckpt_verify)(&fs_real, dir, m, err));
     TRY(fs_mkdirs(&fs_real, s->attempt_dir, err));
-    if (s->job.spec.has_export && !s->job.spec.torchrun)
+    if (s->job.spec.has_export && s->job.spec.mode != MODE_TORCHRUN)
         TRY(checkpoint_convert(dir, m, &how, &done, err));
     s->script.on = true;
     if (last)
         snprintf(s->script.checkpoint, sizeof s->script.checkpoint, "%s", dir);
-    s->script.python =
-        s->job.spec.torchrun || (m->meta.model_json && script_framework(m->meta.model_json));
-    return s->job.spec.torchrun ? 0
-                                : hash(s, dir, m, last ? &s->script.last : &s->script.trained, err);
+    s->script.python = s->job.spec.mode == MODE_TORCHRUN ||
+                       (m->meta.model_json && script_framework(m->meta.model_json));
+    return s->job.spec.mode == MODE_TORCHRUN
+               ? 0
+               : hash(s, dir, m, last ? &s->script.last : &s->script.trained, err);
 }
 
 /* ---- the script ---- */
@@ -181,16 +182,16 @@ int script_ask(const struct stage *s, const char *request, const char *answer, s
             page_quote(&p, i == 0 ? answer : path);
         page_add(&p, ",");
     }
-    if (spec->own_loop) {
+    if (spec->mode != MODE_LANES) {
         page_add(&p, "\"folder\":");
         page_quote(&p, realpath(s->script.checkpoint, path) ? path : s->script.checkpoint);
         page_add(&p, ",\"run\":");
         page_quote(&p, realpath(s->run, path) ? path : s->run);
         page_add(&p, ",");
     }
-    if (spec->torchrun || spec->export_file)
+    if (spec->mode == MODE_TORCHRUN || spec->export_file)
         add_for_edits(s, &p);
-    if (spec->torchrun && s->is_trial && job_recovers(spec)) {
+    if (spec->mode == MODE_TORCHRUN && s->is_trial && job_recovers(spec)) {
         char *wishes = job_recovery_json(spec, false);
         page_add(&p, "\"shrink\":%s,\"ranks\":%u,", wishes, job_ranks(spec));
         free(wishes);
@@ -250,7 +251,7 @@ static int command_for_saved(struct job_worker w, bool tries_recovery, struct wo
     w.program = python;
     w.args = args;
     w.arg_count = ARRAY_LEN(args);
-    w.own_loop = NULL;
+    w.spec = NULL;
     w.folder = w.folder && access(w.folder, X_OK) == 0 ? w.folder : NULL;
     int rc = worker_command(&w, c, err);
     free(python);
@@ -264,7 +265,7 @@ static int command_of(struct stage *s, const char *request, struct job_worker *w
         return err_set(err, ERR_USAGE,
                        "a PyTorch script trained this model, but the spec of the run does not name "
                        "the script; add worker.program=train.py");
-    bool saved = s->job.spec.torchrun;
+    bool saved = s->job.spec.mode == MODE_TORCHRUN;
     TRY(saved ? command_for_saved(*w, s->is_trial && job_recovers(&s->job.spec), c, err)
               : worker_command(w, c, err));
     c->tell.run = saved ? "" : s->run; /* in a run, the package imports torch */
@@ -291,7 +292,8 @@ static int script_start(struct stage *s, const char *request, pid_t *pid, struct
     struct job_worker w;
     struct worker_command c;
     TRY(command_of(s, request, &w, &c, err));
-    log_info(&s->log, "starts %s for the export", s->job.spec.torchrun ? c.program : w.program);
+    log_info(&s->log, "starts %s for the export",
+             s->job.spec.mode == MODE_TORCHRUN ? c.program : w.program);
     pid_t stage = getpid();
     *pid = process_fork();
     if (*pid == 0 && s->always) /* `viaduct export`: no agent masks what the script prints */
@@ -317,7 +319,8 @@ static int read_answer(struct stage *s, const char *path, const struct process_e
                    : err_set(err, ERR_JOB,
                              "the script ended with exit code %d before %s, which "
                              "writes the export; RUN/log/export-%s-0.out has its output",
-                             end->code, s->job.spec.torchrun ? "its last part" : "its first step",
+                             end->code,
+                             s->job.spec.mode == MODE_TORCHRUN ? "its last part" : "its first step",
                              s->site);
     int rc = script_answer_decode(text, size, s, err);
     secrets_mask_of_run(s->run, s->verdicts.failure);
@@ -381,7 +384,7 @@ int script_files(struct stage *s, const char *name, struct published *out, struc
     TRY(sync_files(dir, err));
     TRY(path_in(dir, "model.onnx", file, err));
     out->file = is_there(file) ? "model.onnx" : "model.safetensors";
-    if (s->job.spec.torchrun && out == &s->floats)
+    if (s->job.spec.mode == MODE_TORCHRUN && out == &s->floats)
         out->file = s->verdicts.at[0].file; /* an adapter has another name */
     TRY(path_in(dir, out->file, file, err));
     TRY(file_sha256(file, out->sha256, &out->bytes, err));
@@ -469,13 +472,13 @@ int script_run(struct stage *s, struct err *err)
     struct process_end end = {0};
     if (s->script.last.spoiled[0])
         return refuse_spoiled(s, err);
-    if (s->job.spec.torchrun && !s->job.spec.checkpoint_folder) {
+    if (s->job.spec.mode == MODE_TORCHRUN && !s->job.spec.checkpoint_folder) {
         err_set(err, ERR_JOB, "the spec has no checkpoint.folder, so the run has no saved model");
         return without_model(s, err);
     }
-    if (!s->job.spec.own_loop)
+    if (s->job.spec.mode == MODE_LANES)
         return without_script(s, err);
-    if (!s->job.spec.torchrun && !job_export_starts_script(&s->job.spec)) {
+    if (s->job.spec.mode != MODE_TORCHRUN && !job_export_starts_script(&s->job.spec)) {
         log_info(&s->log, "writes only the joined model, without an evaluation; "
                           "export.script=start lets the script export the rest");
         return 0;
@@ -491,7 +494,7 @@ int script_run(struct stage *s, struct err *err)
     }
     if (rc == 0 || job_export_needs_script(&s->job.spec))
         return rc;
-    if (s->job.spec.torchrun)
+    if (s->job.spec.mode == MODE_TORCHRUN)
         return without_model(s, err);
     /* the tensors are there already: a run is not lost because its script cannot run twice */
     log_warn(&s->log,

@@ -30,7 +30,8 @@ static int load_spec(struct stage *s, struct err *err)
         return spec_error(s, spec, err);
     if (s->always && !s->job.spec.has_export) {
         s->job.spec.has_export = true;
-        s->job.spec.export_to = (s->job.spec.torchrun ? 0 : EXPORT_ONNX) | EXPORT_SAFETENSORS;
+        s->job.spec.export_to =
+            (s->job.spec.mode == MODE_TORCHRUN ? 0 : EXPORT_ONNX) | EXPORT_SAFETENSORS;
     }
     if (job_starts_recovery(&s->job.spec)) { /* the second run makes the files that are served */
         s->job.spec.export_to = EXPORT_SAFETENSORS;

@@ -66,8 +66,9 @@ static bool has_container(const struct job_spec *spec)
  * and an own loop tries it in its first step. */
 static bool has_script_to_try(const struct job_spec *spec)
 {
-    return spec->own_loop && spec->worker.program && job_export_needs_script(spec) &&
-           (spec->torchrun || !spec->recovery.student) && !has_container(spec) && !switch_is("off");
+    return spec->mode != MODE_LANES && spec->worker.program && job_export_needs_script(spec) &&
+           (spec->mode == MODE_TORCHRUN || !spec->recovery.student) && !has_container(spec) &&
+           !switch_is("off");
 }
 
 /* A job that meets its time limit here is not requeued. */
@@ -102,7 +103,7 @@ static int protect_files(struct job *job, const char *top, struct err *err)
     struct scratch scratch;
     char before[PATH_MAX];
     const char *given = getenv("TMPDIR");
-    if (job->spec.torchrun || switch_is("in-place"))
+    if (job->spec.mode == MODE_TORCHRUN || switch_is("in-place"))
         return 0;
     snprintf(before, sizeof before, "%s", given ? given : "/tmp");
     setenv("TMPDIR", top, 1);

@@ -157,7 +157,7 @@ static bool must_stay(const struct job_spec *spec, const char *path)
 
 static bool is_script(const struct job_spec *spec)
 {
-    return spec->own_loop && !spec->torchrun;
+    return spec->mode == MODE_SCRIPT;
 }
 
 /* They leave the optimizer's state as it is. Without a change of them, a run that goes back would
@@ -175,7 +175,7 @@ static bool is_rate(const char *path)
 static void pace_text(const struct job_spec *spec, char out[80])
 {
     struct pace p = job_pace(spec);
-    if (spec->own_loop && spec->between.mode == BETWEEN_LOCAL)
+    if (spec->mode != MODE_LANES && spec->between.mode == BETWEEN_LOCAL)
         p = (struct pace){.every = spec->between.every, .growth = spec->between.growth};
     if (pace_is_local(p))
         snprintf(out, 80, "{mode: local, every: %u, growth: %u%s}", p.every, p.growth,
@@ -231,22 +231,23 @@ int job_resume_check(const struct job *was, const struct job *now, char **change
     char *kept;
     size_t size, changed_size;
     *changes = NULL;
-    if (was->spec.torchrun != now->spec.torchrun)
+    if ((was->spec.mode == MODE_TORCHRUN) != (now->spec.mode == MODE_TORCHRUN))
         return err_set(err, ERR_USAGE,
                        "the run began %s `parallel: torchrun`, whose checkpoints are the program's "
                        "own files; resume it as it was, or start the changed run in another --dir",
-                       was->spec.torchrun ? "with" : "without");
-    if (was->spec.torchrun && was->spec.checkpoint_folder && !now->spec.checkpoint_folder)
+                       was->spec.mode == MODE_TORCHRUN ? "with" : "without");
+    if (was->spec.mode == MODE_TORCHRUN && was->spec.checkpoint_folder &&
+        !now->spec.checkpoint_folder)
         return err_set(
             err, ERR_USAGE,
             "the run has copies of checkpoint.folder, and without that key the program would start "
             "from the beginning; keep it, or start a new run in another --dir");
-    if (was->spec.own_loop != now->spec.own_loop)
+    if (was->spec.mode != now->spec.mode)
         return err_set(err, ERR_USAGE,
                        "the run began %s `parallel: script`, and the checkpoints of one interface "
                        "do not load into the other; resume it as it was, or start the changed run "
                        "in another --dir",
-                       was->spec.own_loop ? "with" : "without");
+                       was->spec.mode != MODE_LANES ? "with" : "without");
     TRY(check_same_recovery(&was->spec, &now->spec, err));
     if (!was->is_of_checkpoint || job_has_hub(&now->spec))
         TRY(hub_check_resume(&was->spec, &now->spec, !was->is_of_checkpoint, err));
@@ -256,9 +257,9 @@ int job_resume_check(const struct job *was, const struct job *now, char **change
         .changed = open_memstream(changes, &changed_size),
         .goes_back = now->goes_back,
         .may_reseed = is_script(&now->spec) && !was->is_of_checkpoint && !job_has_hub(&now->spec),
-        .follows_ranks = now->spec.own_loop        ? "train.batch"
-                         : now->lanes_follow_ranks ? "train.lanes"
-                                                   : ""};
+        .follows_ranks = now->spec.mode != MODE_LANES ? "train.batch"
+                         : now->lanes_follow_ranks    ? "train.lanes"
+                                                      : ""};
     CHECK(r.kept && r.changed);
     char before[80], after[80];
     pace_text(&was->spec, before);
@@ -308,7 +309,7 @@ int job_changed_keys(const struct job *was, const struct job *now, FILE *out, st
 /* ---- a site that joins ---- */
 struct joining {
     const char *own[16];
-    bool own_loop;
+    enum run_mode mode;
     struct err *err;
 };
 
@@ -320,7 +321,7 @@ static void on_joining(void *arg, const char *path, const char *run, const char 
         strcmp(here, "not set") == 0)
         return;
     /* Its default follows the GPUs and the release. Agents start the servers that a view names. */
-    if (j->own_loop && strncmp(path, "sites[", 6) == 0 && strstr(path, "].ps_shards"))
+    if (j->mode != MODE_LANES && strncmp(path, "sites[", 6) == 0 && strstr(path, "].ps_shards"))
         return;
     if (!is_of_one(path, j->own) && !j->err->code)
         err_set(j->err, ERR_USAGE,
@@ -337,16 +338,16 @@ int job_agree(const struct job *run, const struct job *here, const char *site, s
     snprintf(ranks, sizeof ranks, "sites[%u].ranks", s);
     snprintf(gpus, sizeof gpus, "sites[%u].gpus", s);
     struct err found = ERR_INIT;
-    struct joining j = {
-        .own = {"data.train.images", "data.train.labels", "data.eval.images", "data.eval.labels",
-                "worker.program", "worker.folder", "coordinator", "serve.labels", "encryption",
-                "accept", gpus,
-                /* a release did not store it, and it always names all sites */
-                "data.residency",
-                /* in an own-loop run, all sites number their ranks by the spec */
-                run->spec.own_loop ? NULL : ranks, here->lanes_follow_ranks ? "train.lanes" : NULL},
-        .own_loop = run->spec.own_loop,
-        .err = &found};
+    struct joining j = {.own = {"data.train.images", "data.train.labels", "data.eval.images",
+                                "data.eval.labels", "worker.program", "worker.folder",
+                                "coordinator", "serve.labels", "encryption", "accept", gpus,
+                                /* a release did not store it, and it always names all sites */
+                                "data.residency",
+                                /* in an own-loop run, all sites number their ranks by the spec */
+                                run->spec.mode != MODE_LANES ? NULL : ranks,
+                                here->lanes_follow_ranks ? "train.lanes" : NULL},
+                        .mode = run->spec.mode,
+                        .err = &found};
     TRY(compare_jobs(&(struct comparison){.differs = on_joining, .arg = &j}, run, here, err));
     if (found.code)
         *err = found;

@@ -331,7 +331,7 @@ static void check_sites(struct job *job, const struct tree *root)
         problem_at(job, list, "sites", NULL,
                    "all sites join later; at least one site must run from the start, because it "
                    "stores the model");
-    if (!s->own_loop)
+    if (s->mode == MODE_LANES)
         check_lanes(job, root, ranks);
     const struct tree *replicas = tree_at(root, "checkpoint.replicas");
     if (replicas && s->checkpoint_replicas > s->site_count && !s->checkpoint_to_count)
@@ -531,7 +531,7 @@ void check_whole(struct job *job, const struct tree *root, bool check_files)
     check_nodes(job, root);
     read_slurm(job, tree_at(root, "sites"));
     read_export(job, root);
-    if (!job->spec.torchrun)
+    if (job->spec.mode != MODE_TORCHRUN)
         read_residency(job, root);
     if (!worker)
         read_model(job, root);

@@ -27,7 +27,7 @@ static uint32_t count(const struct job_spec *spec, const struct job_site *site, 
                       uint32_t lines)
 {
     const uint32_t servers = servers_at_gateway(spec), ranks = job_node_ranks(site);
-    if (!spec->torchrun || site->via != VIA_JOIN || !servers)
+    if (spec->mode != MODE_TORCHRUN || site->via != VIA_JOIN || !servers)
         return 0;
     const uint32_t agent = 1, per_process = saves ? 1 : 2, shards = saves ? 1 : servers;
     const uint32_t to_coordinator = agent + (per_process * (ranks + site->ps_shards));

@@ -88,15 +88,15 @@ void check_formats(struct job *job, const struct tree *root)
     struct job_quantize *q = &job->spec.quantize;
     if (!tree_at(root, "export.gate.max_total_drop"))
         q->max_total_drop = TOTAL_DROP_UNSET;
-    if (job->spec.export_file && !job->spec.torchrun && !job->spec.recovery.teacher)
+    if (job->spec.export_file && job->spec.mode != MODE_TORCHRUN && !job->spec.recovery.teacher)
         refuse(job, root, "export.script",
                "a file needs `parallel: torchrun`; other scripts call run.export themselves");
-    if (job->spec.export_script == EXPORT_SCRIPT_START && job->spec.torchrun)
+    if (job->spec.export_script == EXPORT_SCRIPT_START && job->spec.mode == MODE_TORCHRUN)
         refuse(job, root, "export.script",
                "with `parallel: torchrun` the export never starts the program; remove this key, or "
                "name a file FILE.py that gives model and samples");
-    if (job->spec.torchrun && job->spec.has_export && job_export_needs_script(&job->spec) &&
-        !tree_at(root, "checkpoint.folder"))
+    if (job->spec.mode == MODE_TORCHRUN && job->spec.has_export &&
+        job_export_needs_script(&job->spec) && !tree_at(root, "checkpoint.folder"))
         refuse(job, root, "export",
                "the export takes the model from checkpoint.folder; set that key to the folder in "
                "which the program saves");

@@ -52,7 +52,7 @@ void read_hub(struct job *job, const struct tree *root)
         const char *path = job_text(job, "sites[%u].ranks", i);
         if (s->sites[i].ranks > 0)
             continue;
-        if (!s->own_loop)
+        if (s->mode == MODE_LANES)
             problem_at(job, ranks, path, own_loop_or(job, root, "set it to 1 or more"),
                        "a site without ranks is a hub, which needs `parallel: script` or "
                        "`torchrun`; a run with "
@@ -74,7 +74,7 @@ int hub_check_resume(const struct job_spec *was, const struct job_spec *now, boo
                        "the run began %s a hub, and a resume cannot change that, because the "
                        "checkpoints would be on the wrong machines; resume it as it was",
                        job_has_hub(was) ? "with" : "without");
-    if (job_has_hub(was) && was->torchrun && has_log)
+    if (job_has_hub(was) && was->mode == MODE_TORCHRUN && has_log)
         return strcmp(was->sites[0].name, now->sites[0].name) == 0
                    ? 0
                    : err_set(err, ERR_USAGE, "the hub must keep its name, '%s'",

@@ -144,7 +144,8 @@ static void print_local_steps(FILE *out, const struct job_init *w)
     const unsigned sites = w->sites + (w->relay || w->ssh);
     if (!w->script || sites < 2)
         return;
-    if (w->torchrun) { /* only a comment: the first run must compute what torchrun computes */
+    if (w->mode ==
+        MODE_TORCHRUN) { /* only a comment: the first run must compute what torchrun computes */
         fputs("# For a slow link, with DDP or FSDP2. Local steps change the loss a little.\n"
               "# In a run of fewer than 2,250 steps, leave out the key outer.\n"
               "# sync: {between: {" LOCAL_STEPS "}}\n",
@@ -161,7 +162,7 @@ static void print_local_steps(FILE *out, const struct job_init *w)
 
 static void print_store_and_key(FILE *out, const struct job_init *w)
 {
-    if (w->store && !w->torchrun) {
+    if (w->store && w->mode != MODE_TORCHRUN) {
         fprintf(out, "checkpoint: {every: 30m, to: [");
         print_path(out, w->store);
         fprintf(out, "]}\n");
@@ -183,7 +184,7 @@ void job_init_print(FILE *out, const struct job_init *w)
     };
     if (!w->script)
         print_model(out, w);
-    else if (!w->torchrun)
+    else if (w->mode != MODE_TORCHRUN)
         print_script(out);
     if (w->via == VIA_JOIN)
         fprintf(out, "coordinator: {door: home}    # the other sites connect only to the "

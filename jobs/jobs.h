@@ -11,6 +11,7 @@
 #include "base/encoding.h"
 #include "base/err.h"
 #include "base/ledger.h"
+#include "base/mode.h"
 #include "base/notice_kinds.h"
 #include "base/optimizer.h"
 #include "base/phases.h"
@@ -117,7 +118,7 @@ struct job_worker {
     /* VIADUCT_EXPORT: what the export will ask the script for, "onnx,gguf", so that a missing
      * package is told before training; NULL: nothing */
     const char *exports;
-    const struct job_spec *own_loop; /* the spec, if it has `parallel: script`; by job_worker_of */
+    const struct job_spec *spec; /* NULL with lanes; by job_worker_of */
 };
 
 struct job_optim {
@@ -247,13 +248,12 @@ struct job_spec {
     struct job_dataset train, eval;
     bool has_eval;
     struct job_residency residency; /* of train and eval */
-    uint32_t source_count;          /* only with own_loop */
+    uint32_t source_count;          /* 0 with lanes */
     struct job_source sources[SOURCES_MAX];
     struct job_worker worker;
-    /* `parallel: script`: the script owns its loop. epochs, steps and batch are then 0 unless the
-     * spec says them, and lanes is site_count. */
-    bool own_loop;
-    bool torchrun;  /* `parallel: torchrun`: an unchanged program; own_loop is true too */
+    /* In a mode without lanes, epochs, steps and batch are 0 unless the spec says them, and lanes
+     * is site_count. */
+    enum run_mode mode;
     double epochs;  /* passes; 0 when steps was given */
     uint64_t steps; /* 0 when epochs was given */
     uint32_t batch, lanes;
@@ -399,7 +399,7 @@ void job_schema_print(FILE *out);
 /* A short spec, commented, for `viaduct init`. */
 struct job_init {
     const char *script; /* a file beside the spec; NULL: a model of ours, with all that follows */
-    bool torchrun;      /* then `script` may be a command too */
+    enum run_mode mode; /* with MODE_TORCHRUN, `script` may be a command too */
     bool module;        /* `script` is the name for python3 -m */
     const char *name, *family;
     const char *train[2], *eval[2]; /* images, labels; eval[0] NULL: no held-out set */
@@ -466,10 +466,10 @@ bool job_exports_onnx(const struct job_spec *spec); /* of a script */
 void job_script_formats(const struct job_spec *s, const char *out[SCRIPT_FORMATS]);
 double job_max_total_drop(const struct job_spec *spec);
 const char *job_codec_word(const struct job_spec *s); /* of sync.between.codec */
-/* The value of `parallel` in a spec with own_loop, for messages. */
+/* The value of `parallel` in a spec without lanes, for messages. */
 static inline const char *job_parallel_word(const struct job_spec *s)
 {
-    return s->torchrun ? "torchrun" : "script";
+    return s->mode == MODE_TORCHRUN ? "torchrun" : "script";
 }
 /* True in the specs of both runs. */
 static inline bool job_recovers(const struct job_spec *s)
@@ -510,7 +510,7 @@ int job_worker_python(const struct job_worker *w, char **out, struct err *err);
 /* Whether the first site is a hub: it has no ranks, and all others join it. */
 static inline bool job_has_hub(const struct job_spec *s)
 {
-    return s->own_loop && s->site_count > 0 && s->sites[0].ranks == 0;
+    return s->mode != MODE_LANES && s->site_count > 0 && s->sites[0].ranks == 0;
 }
 
 static inline uint32_t job_training_sites(const struct job_spec *s)
@@ -564,7 +564,7 @@ int job_agree(const struct job *run, const struct job *here, const char *site, s
 static inline struct pace job_pace(const struct job_spec *spec)
 {
     /* an own loop makes its local steps by itself: each of its rounds is one exchange */
-    return spec->between.mode == BETWEEN_LOCAL && !spec->own_loop
+    return spec->between.mode == BETWEEN_LOCAL && spec->mode == MODE_LANES
                ? (struct pace){.every = spec->between.every,
                                .growth = spec->between.growth,
                                .span_epochs = spec->between.span_epochs}

@@ -15,7 +15,7 @@ void read_lend(struct job *job, const struct tree *root)
     const struct job_lend *lend = &job->spec.between.lend;
     if (!lend->is_on)
         return;
-    if (!job->spec.torchrun) {
+    if (job->spec.mode != MODE_TORCHRUN) {
         problem_at(job, tree_at(root, LEND), LEND,
                    "remove it; a script with its own loop can give a slower site a smaller batch",
                    "this key is for `parallel: torchrun`");

@@ -18,7 +18,7 @@ static void check_overlap(struct job *job, const struct tree *root)
     const struct job_spec *s = &job->spec;
     if (!s->between.overlap || s->between.mode != BETWEEN_LOCAL)
         return; /* check.c tells of a key that is for another mode */
-    if (!s->own_loop)
+    if (s->mode == MODE_LANES)
         problem_at(job, tree_at(root, OVERLAP), OVERLAP, own_loop_or(job, root, "remove it"),
                    "this key is for `parallel: script` or `torchrun`; a lane begins each round "
                    "with the published weights");
@@ -36,7 +36,7 @@ static void check_quorum(struct job *job, const struct tree *root)
     const uint32_t sites = job_training_sites(s);
     if (!s->between.quorum || s->between.mode != BETWEEN_LOCAL)
         return;
-    if (!s->own_loop || s->torchrun)
+    if (s->mode != MODE_SCRIPT)
         problem_at(job, tree_at(root, QUORUM), QUORUM, "remove it",
                    "this key is for `parallel: script`");
     else if (sites > 1 && s->between.quorum > sites)
@@ -71,7 +71,7 @@ static void read_replay(struct job *job, const struct tree *root)
     if (!s->between.replay)
         return;
     s->between.wait_s = WAIT_FOREVER;
-    if (!s->own_loop || s->torchrun)
+    if (s->mode != MODE_SCRIPT)
         problem_at(job, tree_at(root, REPLAY), REPLAY, "remove it",
                    "this key is for `parallel: script`");
     else if (strncmp(s->between.replay, "0/start/", 8) != 0)
@@ -88,7 +88,7 @@ static void read_outer(struct job *job, const struct tree *root)
     if (!t || !scalar_is(t, "auto") || s->between.mode != BETWEEN_LOCAL)
         return;
     s->between.auto_outer = true;
-    if (!s->own_loop)
+    if (s->mode == MODE_LANES)
         problem_at(job, t, OUTER, "remove it", "auto is for `parallel: script` or `torchrun`");
     else if (s->between.codec == CODEC_TOP_K)
         problem_at(job, t, OUTER, "remove it, or use int4",
@@ -98,7 +98,7 @@ static void read_outer(struct job *job, const struct tree *root)
 static void read_top_k(struct job *job, const struct tree *root)
 {
     struct job_spec *s = &job->spec;
-    if (!s->own_loop)
+    if (s->mode == MODE_LANES)
         problem_at(job, tree_at(root, CODEC), CODEC, own_loop_or(job, root, "use int4"),
                    "top-k is for `parallel: script`; a lane cannot keep what a round has not sent");
     else if (s->between.mode != BETWEEN_LOCAL)
@@ -117,7 +117,7 @@ void read_overlap(struct job *job, const struct tree *root)
     check_quorum(job, root);
     read_replay(job, root);
     read_outer(job, root);
-    if (s->codec == ENCODING_BFLOAT16 && !s->own_loop)
+    if (s->codec == ENCODING_BFLOAT16 && s->mode == MODE_LANES)
         problem_at(job, tree_at(root, CODEC), CODEC, own_loop_or(job, root, "use int8"),
                    "bf16 is for `parallel: script` or `torchrun`, not for a run with lanes");
     if (top_k)

@@ -104,11 +104,10 @@ void read_own_loop(struct job *job, const struct tree *root)
                    parallel->text);
         return;
     }
-    s->own_loop = true;
-    s->torchrun = scalar_is(parallel, "torchrun");
+    s->mode = scalar_is(parallel, "torchrun") ? MODE_TORCHRUN : MODE_SCRIPT;
     for (unsigned i = 0; i < ARRAY_LEN(unused); i++)
         if (tree_at(root, unused[i].path) &&
-            !(s->torchrun && strncmp(unused[i].path, "train.", 6) == 0))
+            !(s->mode == MODE_TORCHRUN && strncmp(unused[i].path, "train.", 6) == 0))
             problem_at(job, tree_at(root, unused[i].path), unused[i].path, unused[i].way_out,
                        "not possible with `parallel: %s` (%s): %s", job_parallel_word(s), where,
                        unused[i].why);

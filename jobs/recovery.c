@@ -77,7 +77,7 @@ void check_recovery(struct job *job, const struct tree *root)
 {
     struct job_spec *s = &job->spec;
     struct job_recovery *r = &s->recovery;
-    if (!s->own_loop) {
+    if (s->mode == MODE_LANES) {
         check_own_loop(job, root);
         return;
     }
@@ -85,7 +85,7 @@ void check_recovery(struct job *job, const struct tree *root)
     r->prune_epochs = s->prune.epochs;
     s->prune.sparsity = s->prune.epochs = 0;
     check_shrink(job, root);
-    if (s->torchrun)
+    if (s->mode == MODE_TORCHRUN)
         check_unchanged(job, root);
     refuse_both(job, root, "export.recover.steps", "export.recover.epochs");
     if (r->given && !job_recovers(s))
@@ -101,7 +101,7 @@ void check_recovery(struct job *job, const struct tree *root)
  * worker.program stays, because export() imports the modules beside it. */
 static void forget_program(struct job_spec *s)
 {
-    s->torchrun = false;
+    s->mode = MODE_SCRIPT;
     s->worker.resume_args = NULL;
     s->worker.resume_arg_count = 0;
     s->worker.restarts_always = s->worker.trusts_command = false;
@@ -117,7 +117,7 @@ static void forget_program(struct job_spec *s)
 void job_make_recovery(struct job *job, const char *teacher)
 {
     struct job_spec *s = &job->spec;
-    if (s->torchrun)
+    if (s->mode == MODE_TORCHRUN)
         forget_program(s);
     s->recovery.given = true;
     s->recovery.teacher = arena_strdup(&job->arena, teacher);

@@ -181,7 +181,7 @@ void read_residency(struct job *job, const struct tree *root)
     const struct tree *list = tree_at(root, SOURCES);
     if (!tree_at(root, "worker"))
         check_built_in(job, tree_at(root, "data.residency"));
-    if (list && !job->spec.own_loop)
+    if (list && job->spec.mode == MODE_LANES)
         problem_at(job, list, SOURCES, own_loop_or(job, root, "remove it"),
                    "this key is for `parallel: script`; in other runs a lane can move to any site, "
                    "so each site must read all samples");

@@ -360,7 +360,7 @@ static void add_own_train(struct text *t, const struct job_spec *s)
 static void add_train(struct text *t, const struct job_spec *s)
 {
     add(t, "train:\n  ");
-    if (s->own_loop)
+    if (s->mode != MODE_LANES)
         add_own_train(t, s);
     else
         add_keys(t, "train", s, "\n  ");
@@ -412,11 +412,11 @@ static void add_serve(struct text *t, const char *json)
 static struct job_spec as_written(const struct job *job)
 {
     struct job_spec s = job_without_ssh_gateway(&job->spec);
-    if (s.own_loop) {
+    if (s.mode != MODE_LANES) {
         s.prune.sparsity = s.recovery.sparsity;
         s.prune.epochs = s.recovery.prune_epochs;
     }
-    if (s.torchrun)
+    if (s.mode == MODE_TORCHRUN)
         s.checkpoint_every = s.ram_every = 0;
     return s;
 }
@@ -466,7 +466,7 @@ void resolve_text(struct job *job)
         add(&t, "\n");
     }
     add_mask(&t, &job->secrets);
-    if (!s->torchrun)
+    if (s->mode != MODE_TORCHRUN)
         add_train(&t, s);
     add(&t, "coordinator: {");
     add_keys(&t, "coordinator", s, ", ");
@@ -482,7 +482,7 @@ void resolve_text(struct job *job)
         add_keys(&t, "parallel", s, ", ");
         add(&t, "}\n");
     }
-    if (s->own_loop) {
+    if (s->mode != MODE_LANES) {
         add_own_loop(&t, s);
     } else if (s->codec || s->between.mode) {
         add(&t, "sync: {");

@@ -65,7 +65,7 @@ void choose_servers(struct job_spec *s, uint32_t open_sites)
     for (uint32_t i = 0; primaries && i < s->site_count; i++)
         if (open_sites >> i & 1)
             s->sites[i].ps_shards = MIN(each, primaries);
-    if (!s->torchrun)
+    if (s->mode != MODE_TORCHRUN)
         return;
     /* Those of a joined site relay only inside that site, and each costs a connection. */
     for (uint32_t i = 0; i < s->site_count; i++)
@@ -77,7 +77,7 @@ void choose_servers(struct job_spec *s, uint32_t open_sites)
 /* A stored spec has all numbers, so it does not show which of them its author gave. */
 bool job_servers_follow_model(const struct job_spec *spec)
 {
-    if (!spec->own_loop || spec->torchrun || job_training_sites(spec) < 2)
+    if (spec->mode != MODE_SCRIPT || job_training_sites(spec) < 2)
         return false;
     struct job_spec usual = *spec;
     choose_servers(&usual, (1U << spec->site_count) - 1);
@@ -89,7 +89,7 @@ bool job_servers_follow_model(const struct job_spec *spec)
 
 static bool has_same_sizes(const struct job *job, const struct job_spec *was)
 {
-    bool same = was->own_loop && was->site_count == job->spec.site_count;
+    bool same = was->mode != MODE_LANES && was->site_count == job->spec.site_count;
     for (uint32_t i = 0; same && i < was->site_count; i++) {
         const struct job_site *a = &was->sites[i], *b = &job->spec.sites[i];
         same = a->via == b->via && a->ps_nodes == b->ps_nodes &&

@@ -70,11 +70,11 @@ void read_sizes(struct job *job, const struct tree *root)
     job->default_servers = 0;
     for (uint32_t i = 0; i < job->spec.site_count; i++) {
         struct job_site *site = &job->spec.sites[i];
-        if (site->connections && (!job->spec.torchrun || site->via != VIA_JOIN))
+        if (site->connections && (job->spec.mode != MODE_TORCHRUN || site->via != VIA_JOIN))
             problem_at(job, site_key(root, i, "connections"),
                        job_text(job, "sites[%u].connections", i), "remove it",
                        "this limits only a site that joins a run with `parallel: torchrun`");
-        if (!job->spec.own_loop) {
+        if (job->spec.mode == MODE_LANES) {
             check_with_lanes(job, root, i);
             continue;
         }

@@ -182,7 +182,7 @@ void check_ssh_sites(struct job *job, const struct tree *root)
         first++;
     const struct tree *list = tree_at(root, "sites"), *via = tree_at(list->item[first], "via");
     const char *path = job_text(job, "sites[%u].via", first);
-    if (!s->torchrun)
+    if (s->mode != MODE_TORCHRUN)
         problem_at(job, via, path, NULL, "`via: ssh` needs `parallel: torchrun`; use `via: join`");
     else if (job_recovers(s))
         problem_at(job, via, path,

@@ -54,7 +54,7 @@ double job_prune_lr(const struct job_optim *o, uint64_t step, uint64_t total_ste
 /* ---- resume ---- */
 int job_resume_trained(const struct job_spec *spec, const struct job_trained *t, struct err *err)
 {
-    if (spec->own_loop)
+    if (spec->mode != MODE_LANES)
         return spec->steps && spec->steps < t->round
                    ? err_set(err, ERR_USAGE,
                              "the run has trained %llu steps already, the spec asks for %llu: "

@@ -205,12 +205,12 @@ static void check_callers(struct job *job, const struct tree *root)
 {
     static const char *const call_keys[] = {KEEP_INSIDE, KEEP_GLOBAL};
     const struct job_patterns *callers = &job->spec.keep_inside;
-    for (unsigned i = 0; !job->spec.torchrun && i < ARRAY_LEN(call_keys); i++)
+    for (unsigned i = 0; job->spec.mode != MODE_TORCHRUN && i < ARRAY_LEN(call_keys); i++)
         if (tree_at(root, call_keys[i]))
             problem_at(job, tree_at(root, call_keys[i]), call_keys[i], "remove it",
                        "this key is for `parallel: torchrun`; in other runs a program's own "
                        "collectives do not cross the link");
-    for (uint32_t i = 0; job->spec.torchrun && i < callers->count; i++) {
+    for (uint32_t i = 0; job->spec.mode == MODE_TORCHRUN && i < callers->count; i++) {
         const char *entry = callers->pattern[i], *colon = entry ? strrchr(entry, ':') : NULL;
         if (entry && (!colon || colon == entry || !colon[1] || strchr("0123456789@", colon[1]) ||
                       strlen(entry) > CALLER_BYTES_MAX))
@@ -237,7 +237,7 @@ static void check_resume_args(struct job *job, const struct tree *root)
 void read_torchrun(struct job *job, const struct tree *root)
 {
     check_callers(job, root);
-    if (!job->spec.torchrun) {
+    if (job->spec.mode != MODE_TORCHRUN) {
         refuse_elsewhere(job, root, FOLDER);
         refuse_elsewhere(job, root, RESUME_ARGS);
         refuse_elsewhere(job, root, MISSING_OK);

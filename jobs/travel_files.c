@@ -259,7 +259,7 @@ static bool may_send_settings(const struct job_spec *spec)
     for (uint32_t i = 0; i < spec->source_count; i++)
         if (spec->sources[i].residency.count)
             return false;
-    return spec->own_loop;
+    return spec->mode != MODE_LANES;
 }
 
 static bool is_path(const struct choice *c, const char *given, const char *real)

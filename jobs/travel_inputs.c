@@ -139,7 +139,7 @@ static int try_entry(const struct walk *w, uint32_t index, struct walk *out)
     out->is_trial = true, out->err = &why;
     const int rc = add_entry(out, index);
     out->err = w->err;
-    if (rc == 0 || (out->is_large && w->choice->spec->torchrun))
+    if (rc == 0 || (out->is_large && w->choice->spec->mode == MODE_TORCHRUN))
         return 0;
     *w->err = why;
     return rc;

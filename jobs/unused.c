@@ -97,13 +97,13 @@ static void warn_sites(struct job *job, const struct tree *root)
     if (job_training_sites(s) == 1 && s->between.codec != ENCODING_FLOAT32)
         warn(job, tree_at(root, "sync.between.codec"), "sync.between.codec",
              "it compresses what goes between sites, and this run has one site", NULL);
-    if (job_training_sites(s) == 1 && s->torchrun && s->between.lend.is_on)
+    if (job_training_sites(s) == 1 && s->mode == MODE_TORCHRUN && s->between.lend.is_on)
         warn(job, tree_at(root, "sync.between.lend"), "sync.between.lend",
              "it moves work between sites, and this run has one site", NULL);
     if (job_training_sites(s) == 1 && s->between.overlap)
         warn(job, tree_at(root, "sync.between.overlap"), "sync.between.overlap",
              "it hides the time of a link between sites, and this run has one site", NULL);
-    if (job_training_sites(s) == 1 && s->torchrun && s->between.mode == BETWEEN_LOCAL)
+    if (job_training_sites(s) == 1 && s->mode == MODE_TORCHRUN && s->between.mode == BETWEEN_LOCAL)
         warn(job, tree_at(root, "sync.between.mode"), "sync.between.mode",
              "local steps spare a link between sites, and this run has one site", NULL);
     /* A script may ask for local steps itself. The coordinator tells then. */
@@ -194,7 +194,7 @@ void warn_whole(struct job *job, const struct tree *root)
     warn_arguments(job, root);
     warn_gate(job, root);
     warn_small_lanes(job, root);
-    if (!job->spec.own_loop)
+    if (job->spec.mode == MODE_LANES)
         warn_optimizer(job, root);
     warn_sites(job, root);
     warn_outer_rate(job, root);

@@ -133,7 +133,7 @@ static char *find_command(const struct job_worker *w, const char *name)
 /* Whether a rank is a module of Viaduct, whatever the program is. */
 static bool starts_module(const struct job_worker *w)
 {
-    return w->own_loop && (w->own_loop->torchrun || job_recovers_saved(w->own_loop));
+    return w->spec && (w->spec->mode == MODE_TORCHRUN || job_recovers_saved(w->spec));
 }
 
 bool job_worker_is_python(const struct job_worker *w)
@@ -242,7 +242,7 @@ static void check_parent(struct job *job, const struct tree *t)
 void check_worker_mode(struct job *job, const struct tree *worker)
 {
     const struct job_spec *s = &job->spec;
-    if (!s->own_loop && s->worker.program && is_python(s->worker.program))
+    if (s->mode == MODE_LANES && s->worker.program && is_python(s->worker.program))
         problem_at(job, tree_get(worker, "program"), "worker.program",
                    "if it calls viaduct.join(model, optimizer, ...), port it as CHANGELOG.md says; "
                    "--from then continues its stored run",
@@ -259,9 +259,9 @@ void check_worker_file(struct job *job, const struct tree *worker)
         return; /* that is told of already */
     if (job_worker_is_whole(w, &err) < 0)
         problem_at(job, worker, "worker", NULL, "%s", err.text);
-    if (job->spec.torchrun && !is_python(w->program))
+    if (job->spec.mode == MODE_TORCHRUN && !is_python(w->program))
         check_parent(job, t);
-    if (job->spec.own_loop && !strchr(w->program, '/')) {
+    if (job->spec.mode != MODE_LANES && !strchr(w->program, '/')) {
         check_command(job, t);
         return;
     }
@@ -297,7 +297,7 @@ bool job_worker_of(const struct job_spec *spec, struct job_worker *out)
     *out = spec->worker;
     if (!out->program && own && *own)
         *out = (struct job_worker){.program = own, .grace_s = GRACE_S};
-    out->own_loop = spec->own_loop ? spec : NULL;
+    out->spec = spec->mode != MODE_LANES ? spec : NULL;
     out->seed = spec->seed;
     out->shard = spec->parallel.shard;
     out->tensor = spec->parallel.tensor;

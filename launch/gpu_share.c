@@ -99,10 +99,10 @@ void rank_place_of(const struct node_gpus *g, unsigned local_rank, struct rank_p
         return;
     out->gpu = (int)gpu_of_rank(g->share, local_rank);
     snprintf(out->device, sizeof out->device, "cuda:%d",
-             g->own_loop ? (int)list_for_torchrun(g, out)
-             : g->script ? 0
-                         : out->gpu);
-    for (unsigned i = 0; g->script && !g->own_loop && i < g->share.count; i++)
+             g->mode != MODE_LANES ? (int)list_for_torchrun(g, out)
+             : g->script           ? 0
+                                   : out->gpu);
+    for (unsigned i = 0; g->script && g->mode == MODE_LANES && i < g->share.count; i++)
         append_gpu(g->visible, gpu_at(g->share, g->share.ranks_before + local_rank, i),
                    out->visible, sizeof out->visible);
     out->nic = g->near[out->gpu].nic[0] ? g->near[out->gpu].nic : NULL;

@@ -82,7 +82,7 @@ int node_gpus_find(const struct job_spec *spec, unsigned site, struct node_gpus 
     struct job_worker script;
     struct err why = ERR_INIT;
     *out = (struct node_gpus){.script = job_worker_of(spec, &script),
-                              .own_loop = spec->own_loop,
+                              .mode = spec->mode,
                               .by_user = user_assigns(spec),
                               .hidden = s->gpus == 0 || slurm_gave_none(s),
                               .visible = getenv(VISIBLE_GPUS),
@@ -104,7 +104,7 @@ const char *gpu_failure_advice(const struct job_spec *spec, unsigned site, bool 
     if (!job_worker_of(spec, &script))
         return "if GPU code failed, run `viaduct doctor`, export VIADUCT_NCCL=off in your shell to "
                "sum in host memory, or give each site `gpus: 0` to train on CPUs";
-    if (spec->own_loop)
+    if (spec->mode != MODE_LANES)
         return "if GPU code failed, try the script under torchrun, or give each site `gpus: 0` to "
                "train on CPUs";
     return "if GPU code failed, export VIADUCT_NCCL=off in your shell to sum the gradients in host "

@@ -7,6 +7,7 @@
 #include <stdint.h>
 #include <sys/types.h>
 #include "base/err.h"
+#include "base/mode.h"
 #include "device/device.h"
 #include "launch/scratch.h"
 
@@ -180,7 +181,7 @@ unsigned gpu_of_rank(struct gpu_share share, unsigned local_rank);
 
 struct node_gpus {
     bool script;          /* the ranks are not the built-in worker */
-    bool own_loop;        /* they take the GPU with the number LOCAL_RANK, as under torchrun */
+    enum run_mode mode;   /* without lanes, they take the GPU with the number LOCAL_RANK */
     bool by_user;         /* VIADUCT_DEVICE or worker.env chooses the device */
     bool hidden;          /* the ranks must see no GPU */
     unsigned threads;     /* per rank */

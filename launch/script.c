@@ -45,7 +45,7 @@ static void add_preload(const char *own, const struct job_worker *w, struct work
 {
     static const char *const places[] = {"build/release/plugins/viaduct-preload.so",
                                          "../lib/viaduct/viaduct-preload.so", NULL};
-    if (!w->own_loop || !launch_compares_reads(w->own_loop) || !job_worker_is_python(w))
+    if (!w->spec || !launch_compares_reads(w->spec) || !job_worker_is_python(w))
         return;
     char *library = find_beside(own, places, "");
     const char *others = job_worker_variable(w, "LD_PRELOAD");
@@ -83,7 +83,7 @@ static void add_own_files(const struct job_worker *w, struct worker_command *c)
     const char *path = job_worker_variable(w, "PYTHONPATH");
     c->tell.library = c->text[LIBRARY] = library;
     /* The hook adapts trainers. With `parallel: torchrun`, the parent adds it for the program. */
-    bool adapts = w->own_loop && !w->own_loop->torchrun && !job_recovers_saved(w->own_loop);
+    bool adapts = w->spec && w->spec->mode != MODE_TORCHRUN && !job_recovers_saved(w->spec);
     char *hook = adapts ? find_beside(own, hooks, "") : NULL;
     if (package || hook)
         c->text[PYTHONPATH] =
@@ -122,14 +122,14 @@ static void add_variables(const struct job_worker *w, struct worker_command *c)
         add_variable(c, &n, w->env[i]);
     /* what a killed rank has printed is not lost */
     add_variable(c, &n, "PYTHONUNBUFFERED=1");
-    if (!w->own_loop)
+    if (!w->spec)
         return;
-    c->tell.loop = c->text[LOOP] = launch_settings(w->own_loop);
-    if (job_recovers(w->own_loop))
-        c->tell.shrink = c->text[SHRINK] = job_recovery_json(w->own_loop, false);
+    c->tell.loop = c->text[LOOP] = launch_settings(w->spec);
+    if (job_recovers(w->spec))
+        c->tell.shrink = c->text[SHRINK] = job_recovery_json(w->spec, false);
     c->torchrun = c->env + n;
     worker_command_place(c, w,
-                         &(struct torchrun_place){.run_id = w->own_loop->name,
+                         &(struct torchrun_place){.run_id = w->spec->name,
                                                   .ranks = 1,
                                                   .local_ranks = 1,
                                                   .nodes = 1,
@@ -144,14 +144,14 @@ int worker_command(const struct job_worker *w, struct worker_command *out, struc
         .tell = {.seed = LAUNCH_NUMBER((int64_t)w->seed), .exports = w->exports}};
     TRY(job_worker_is_whole(w, err));
     TRY(job_worker_python(w, &out->program, err));
-    if (!out->program && w->own_loop && !strchr(w->program, '/'))
+    if (!out->program && w->spec && !strchr(w->program, '/'))
         out->program = text_of("/usr/bin/env"); /* it searches the script's own PATH */
     out->argv = calloc(w->arg_count + 4, sizeof *out->argv);
     CHECK(out->argv != NULL);
-    if (w->own_loop && w->own_loop->torchrun) { /* the parent, which starts the program */
+    if (w->spec && w->spec->mode == MODE_TORCHRUN) { /* the parent, which starts the program */
         out->argv[n++] = "-m";
         out->argv[n++] = "viaduct.torchrun";
-    } else if (w->own_loop && job_recovers_saved(w->own_loop)) { /* it never starts the program */
+    } else if (w->spec && job_recovers_saved(w->spec)) { /* it never starts the program */
         out->argv[n++] = "-c";
         out->argv[n++] = PYTHON_MAIN("viaduct.shrink.saved", "main");
     }

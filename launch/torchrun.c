@@ -152,7 +152,8 @@ bool launch_compares_reads(const struct job_spec *s)
             return false;
     for (uint32_t i = 0; i < s->site_count; i++)
         has_other_disks = has_other_disks || s->sites[i].via != VIA_LOCAL;
-    return has_other_disks && job_training_sites(s) > 1 && !s->torchrun && !job_recovers_saved(s);
+    return has_other_disks && job_training_sites(s) > 1 && s->mode != MODE_TORCHRUN &&
+           !job_recovers_saved(s);
 }
 
 /* For python/viaduct/loop/checks/reads.py. */
@@ -206,7 +207,7 @@ char *launch_settings(const struct job_spec *s)
         fputs(", \"on_spike\": \"rollback\"", f);
     fputc('}', f);
     print_sources(f, s);
-    if (s->torchrun)
+    if (s->mode == MODE_TORCHRUN)
         print_torchrun(f, s);
     if (launch_compares_reads(s))
         print_reads(f, s);

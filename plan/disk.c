@@ -11,18 +11,19 @@ enum { SAVE_BYTES_PER_PARAMETER = 12, MOMENTUM_BYTES_PER_PARAMETER = 4, FOLDER_T
 
 void plan_disk(struct run_plan *p, const struct job_spec *spec)
 {
-    p->disk_saves = spec->torchrun && spec->checkpoint_folder ? spec->checkpoint_keep + 1 : 0;
+    p->disk_saves =
+        spec->mode == MODE_TORCHRUN && spec->checkpoint_folder ? spec->checkpoint_keep + 1 : 0;
 }
 
 static uint64_t save_bytes(const struct run_plan *p)
 {
-    return p->world.sites ? p->parameters * SAVE_BYTES_PER_PARAMETER : 0;
+    return p->torchrun.sites ? p->parameters * SAVE_BYTES_PER_PARAMETER : 0;
 }
 
 /* A site that returns with an empty disk starts with the newest save and the outer momentum. */
 static uint64_t return_bytes(const struct run_plan *p)
 {
-    if (!p->disk_saves || p->world.sites < 2)
+    if (!p->disk_saves || p->torchrun.sites < 2)
         return 0;
     return save_bytes(p) +
            (pace_is_local(p->pace) ? p->parameters * MOMENTUM_BYTES_PER_PARAMETER : 0);

@@ -140,7 +140,7 @@ static void explain_joins(struct run_plan *p)
                "join it, and this plan has all of them",
                p->site[0].name);
     for (uint32_t i = 0; i < p->site_count; i++)
-        if (p->site[i].later && p->own.torchrun)
+        if (p->site[i].later && p->mode == MODE_TORCHRUN)
             reason(p, "%s joins with %u rank%s", p->site[i].name, p->site[i].ranks,
                    S(p->site[i].ranks));
         else if (p->site[i].later)
@@ -148,7 +148,7 @@ static void explain_joins(struct run_plan *p)
                    "%s joins later, with %u rank%s, and is not in this plan; when it joins, it "
                    "gets %s, then replicas of the shards",
                    p->site[i].name, p->site[i].ranks, S(p->site[i].ranks),
-                   p->own.on ? "the state of another site" : "a share of the lanes");
+                   p->mode != MODE_LANES ? "the state of another site" : "a share of the lanes");
 }
 
 /* "200M", "64G": what sbatch is asked for; a plain number is in megabytes. 0: nothing that says
@@ -199,7 +199,7 @@ static void explain_memory(struct run_plan *p, const struct job_spec *spec)
                "lower %s, ranks or threads, or allow more memory",
                (double)here / 1048576, p->machine.memory_of,
                (double)p->machine.memory_bytes / 1048576,
-               p->own.on ? "the script's batch size" : "train.batch");
+               p->mode != MODE_LANES ? "the script's batch size" : "train.batch");
 }
 
 static void explain_limits(struct run_plan *p)
@@ -354,7 +354,8 @@ void plan_explain_gpus(struct run_plan *p)
                    "limit: does NOT fit: a GPU of %s needs about %.0f MB and has %.0f MB; use "
                    "fewer ranks per GPU, or %s",
                    s->name, MB(g->needed_bytes), MB(g->smallest.memory_bytes),
-                   p->own.on ? "a smaller batch_size in the script, or FSDP2" : "more train.lanes");
+                   p->mode != MODE_LANES ? "a smaller batch_size in the script, or FSDP2"
+                                         : "more train.lanes");
         if (g->missing)
             reason(p, "limit: %s needs %u GPU%s, so it cannot start on this machine", s->name,
                    g->count, S(g->count));
@@ -363,7 +364,7 @@ void plan_explain_gpus(struct run_plan *p)
                 p,
                 "limit: %s uses only %u of its %u GPUs; raise `ranks`, which counts over all nodes",
                 s->name, s->ranks, g->count * s->nodes);
-        if (!p->own.on && g->count && s->ranks > g->count * s->nodes)
+        if (p->mode == MODE_LANES && g->count && s->ranks > g->count * s->nodes)
             reason(p, "limit: ranks of %s share a GPU, so they sum in host memory, without NCCL",
                    s->name);
     }
@@ -376,7 +377,7 @@ void plan_explain(struct run_plan *p, const struct job_spec *spec, const char *w
 {
     if (p->shapes.parameters) {
         explain_shapes(p, spec);
-    } else if (p->measured && p->own.on) {
+    } else if (p->measured && p->mode != MODE_LANES) {
         explain_own(p, spec);
     } else if (p->measured) {
         explain_time(p);
@@ -391,22 +392,22 @@ void plan_explain(struct run_plan *p, const struct job_spec *spec, const char *w
         reason(p, "limit: could not measure %s: %s", p->script, why);
     else if (spec->recovery.teacher)
         reason(p, "the student trains in a loop of Viaduct, which `viaduct plan` cannot measure");
-    else if (spec->torchrun)
+    else if (spec->mode == MODE_TORCHRUN)
         reason(p, "the program starts when all sites are there; %s",
                spec->worker.resume_args ? "after a failure it starts again from its newest save"
                                         : "any failure ends the run, because a restart needs "
                                           "checkpoint.folder and worker.resume_args");
-    else if (!spec->own_loop || !job_worker_is_python(&spec->worker))
+    else if (spec->mode == MODE_LANES || !job_worker_is_python(&spec->worker))
         reason(p, "the program's memory, transfer and time per step are unknown, because Viaduct "
                   "measures only Python scripts with `parallel: script`");
     else
         reason(p, "the script was not measured; to see its memory, transfer and time per step, run "
                   "`viaduct plan SPEC`");
-    if (!p->own.on)
+    if (p->mode == MODE_LANES)
         explain_nodes(p);
     explain_joins(p);
     explain_memory(p, spec);
-    if (p->measured && !p->own.on)
+    if (p->measured && p->mode == MODE_LANES)
         explain_limits(p);
     p->first_gpu_reason = p->reason_count;
     plan_explain_gpus(p);

@@ -15,7 +15,7 @@
  * its own, and all but the gradients include the moments. */
 static uint64_t rank_bytes(const struct run_plan *p, const struct plan_site *s, unsigned rank)
 {
-    if (p->own.on)
+    if (p->mode != MODE_LANES)
         return CONTEXT_BYTES +
                (s->largest.gpu_bytes ? s->largest.gpu_bytes : s->largest.plain_bytes);
     bool local = pace_is_local(p->pace);
@@ -91,7 +91,7 @@ static uint64_t sums_bytes(const struct run_plan *p, const struct plan_site *s)
     if (s->ranks > s->gpus.count * s->nodes)
         return 0;
     unsigned near = (unsigned)MAX(s->first_rank[1] - s->first_rank[0], 1), far = s->ranks - near;
-    uint64_t channels = (near - 1) * COMM_CHANNELS * (p->own.on ? 2 : 1) + far * 2;
+    uint64_t channels = (near - 1) * COMM_CHANNELS * (p->mode != MODE_LANES ? 2 : 1) + far * 2;
     return channels * COMM_CHANNEL_BYTES;
 }
 

@@ -73,7 +73,7 @@ static double bytes_of(const struct run_plan *p, const struct plan_way *w)
         size *= plan_top_k_share(TOP_K_DENSITY);
         pulled *= plan_top_k_share(TOP_K_DENSITY) * p->own.codes;
     }
-    if (p->own.on)
+    if (p->mode != MODE_LANES)
         return (double)p->own.dense_sent_bytes * size + (double)p->own.dense_pulled_bytes * pulled;
     return (double)(p->wan.contributed + p->wan.replicated) * size + (double)p->wan.pulled * pulled;
 }
@@ -88,13 +88,14 @@ static double transfer_ms(const struct run_plan *p, const struct plan_way *w)
 static struct plan_way way_of(const struct run_plan *p, uint32_t every, enum encoding encoding)
 {
     struct plan_way w = {.every = every, .encoding = encoding};
-    if (p->own.torchrun)
-        return plan_world_way(p, w);
-    w.exchange_ms = transfer_ms(p, &w) +
-                    HOPS * p->link.delay_ms * (p->own.on && every == 1 ? p->own.exchanges : 1);
+    if (p->mode == MODE_TORCHRUN)
+        return plan_torchrun_way(p, w);
+    w.exchange_ms =
+        transfer_ms(p, &w) +
+        HOPS * p->link.delay_ms * (p->mode != MODE_LANES && every == 1 ? p->own.exchanges : 1);
     /* Rounds end with their epoch if that is enough, because scripts may rely on it. */
     uint64_t epoch = ledger_epoch_steps(p->ledger), rounds = (epoch + every - 1) / every;
-    w.span_epochs = every > epoch && !p->own.on;
+    w.span_epochs = every > epoch && p->mode == MODE_LANES;
     double steps = w.span_epochs || !rounds ? every : (double)epoch / (double)rounds;
     w.share = w.exchange_ms / (w.exchange_ms + steps * compute_ms(p));
     return w;
@@ -107,7 +108,7 @@ static struct plan_way best_of(const struct run_plan *p)
                                            ENCODING_INT4};
     for (unsigned i = 0; i < ARRAY_LEN(codecs); i++) {
         struct plan_way w = way_of(p, 1, codecs[i]);
-        if (w.share <= SHARE_MAX && (p->own.on || codecs[i] != ENCODING_BFLOAT16))
+        if (w.share <= SHARE_MAX && (p->mode != MODE_LANES || codecs[i] != ENCODING_BFLOAT16))
             return w;
     }
     uint32_t lo = 2, hi = PACE_EVERY_MAX;
@@ -132,8 +133,8 @@ static double unhidden_ms(const struct run_plan *p, const struct plan_way *w, ui
 /* Nothing hides the exchange at the end of an epoch. */
 static struct plan_way overlapped(const struct run_plan *p, struct plan_way w)
 {
-    if (p->own.torchrun)
-        return plan_world_way(p, w);
+    if (p->mode == MODE_TORCHRUN)
+        return plan_torchrun_way(p, w);
     w.exchange_ms = transfer_ms(p, &w) + HOPS * p->link.delay_ms;
     w.hiding_steps = (uint32_t)MIN(ceil(w.exchange_ms / compute_ms(p)), (double)UINT32_MAX);
     uint64_t epoch = ledger_epoch_steps(p->ledger), rounds = (epoch + w.every - 1) / w.every;
@@ -153,7 +154,7 @@ static struct plan_way with_overlap(const struct run_plan *p)
         w = overlapped(p, plan_measured[i]);
     /* Top-k does not make up for short epochs, whose ends no overlap hides. */
     if (w.hiding_steps <= plan_measured[PLAN_MEASURED - 2].overlap ||
-        p->with_codec[CODEC_TOP_K].too_large || p->own.torchrun)
+        p->with_codec[CODEC_TOP_K].too_large || p->mode == MODE_TORCHRUN)
         return w;
     struct plan_way sparse = overlapped(p, plan_measured[PLAN_MEASURED - 1]);
     /* Otherwise the delay is to blame. */
@@ -212,7 +213,7 @@ int run_plan_link(struct run_plan *p, const char *text, struct err *err)
                        "--link %s: expected a rate and the delay of one way, such as "
                        "100Mbit/s,50ms",
                        text);
-    if (p->own.torchrun && !p->world.sites)
+    if (p->mode == MODE_TORCHRUN && !p->torchrun.sites)
         return err_set(err, ERR_USAGE,
                        "--link needs the time of a step, but plan starts no unchanged program. "
                        "Give --model and --step-time. For a slow link, begin "
@@ -221,15 +222,15 @@ int run_plan_link(struct run_plan *p, const char *text, struct err *err)
         return err_set(err, ERR_USAGE,
                        "--link needs the time of a step, and the script could not be measured. "
                        "The plan without --link says why");
-    if (p->own.torchrun ? p->world.sites < 2 : plan_wan_bytes(p) == 0)
+    if (p->mode == MODE_TORCHRUN ? p->torchrun.sites < 2 : plan_wan_bytes(p) == 0)
         return err_set(err, ERR_USAGE, "--link: no data of this run crosses between sites");
     snprintf(p->link.text, sizeof p->link.text, "%s", text);
     p->link.step_ms = step_ms_of_spec(p);
     p->link.sync = way_of(p, 1, ENCODING_FLOAT32);
     p->link.best = best_of(p);
-    if (p->own.on && p->link.best.every > 1)
+    if (p->mode != MODE_LANES && p->link.best.every > 1)
         p->link.best = with_overlap(p);
-    if (p->own.torchrun) /* its length is not known, and no site follows it */
+    if (p->mode == MODE_TORCHRUN) /* its length is not known, and no site follows it */
         return 0;
     const struct plan_way *best = &p->link.best;
     struct pace pace = {

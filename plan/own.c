@@ -12,8 +12,7 @@ static_assert(PLAN_RANKS_MAX == RANKS_MAX, "each rank of a site can be measured"
 
 void plan_own_settings(struct run_plan *p, const struct job_spec *spec)
 {
-    p->own.on = spec->own_loop;
-    p->own.torchrun = spec->torchrun;
+    p->mode = spec->mode;
     p->own.overlap = spec->between.overlap;
     p->own.wait_s = spec->between.wait_s;
     p->own.quorum = spec->between.quorum;

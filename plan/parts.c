@@ -15,7 +15,7 @@ static bool parts_of(const struct run_plan *p, double ms[PARTS])
     ms[1] = p->measured ? p->own.sums_ms : NAN;
     ms[2] = p->own.seal_ms;
     ms[3] = fmax(p->measured ? p->link_ms + p->hops_ms : NAN, has_link ? p->link.step_ms : NAN);
-    return p->own.on && (p->measured || p->shapes.step_ms > 0);
+    return p->mode != MODE_LANES && (p->measured || p->shapes.step_ms > 0);
 }
 
 void plan_parts_print(const struct run_plan *p, FILE *out)

@@ -162,7 +162,7 @@ void placement_of(const struct job_spec *spec, struct placement *p)
     for (uint32_t i = 0; i < spec->site_count; i++)
         snprintf(p->plan.site_name[i], sizeof p->plan.site_name[i], "%s", spec->sites[i].name);
     place_slots(spec, p);
-    if (spec->own_loop)
+    if (spec->mode != MODE_LANES)
         place_own_loop(spec, p);
     else
         place_lanes(spec, p);

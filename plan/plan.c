@@ -381,7 +381,7 @@ static int fill(struct run_plan *p, const struct job_spec *spec, const struct su
     p->moments = p->optimizer_slots;
     plan_own_settings(p, spec);
     p->pace.every = job_every(spec);
-    if (p->own.on)
+    if (p->mode != MODE_LANES)
         p->pace.every = spec->between.mode == BETWEEN_LOCAL ? spec->between.every : 0;
     p->pace.growth = pace_is_local(p->pace) ? spec->between.growth : 0;
     p->link.growth = spec->between.growth;
@@ -401,7 +401,7 @@ static int fill(struct run_plan *p, const struct job_spec *spec, const struct su
     p->parallel.tensor = spec->parallel.tensor;
     take_sites(p, spec, view);
     if (p->measured)
-        TRY((p->own.on ? fill_own_costs : fill_costs)(p, spec, s, view, err));
+        TRY((p->mode != MODE_LANES ? fill_own_costs : fill_costs)(p, spec, s, view, err));
     if (p->shapes.parameters)
         TRY(fill_shapes(p, spec, s, view, err));
     else
@@ -505,9 +505,9 @@ int run_plan_make_shapes(const struct job_spec *spec, const struct plan_shapes *
                          struct run_plan **out, struct err *err)
 {
     struct subject s = {.shapes = *shapes};
-    if (spec->torchrun) {
+    if (spec->mode == MODE_TORCHRUN) {
         TRY(run_plan_make_script(spec, NULL, NULL, out, err));
-        plan_world_shapes(*out, spec, shapes);
+        plan_torchrun_shapes(*out, spec, shapes);
         return 0;
     }
     TRY(plan_shapes_check(shapes, spec, err));

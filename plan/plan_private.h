@@ -118,9 +118,8 @@ struct run_plan {
     const char *script;  /* that the ranks run; NULL: a model of ours */
     bool recovers_saved; /* the recovery run of an unchanged program */
     bool measured;       /* else model, memory, bytes and times are not known */
+    enum run_mode mode;  /* without lanes, steps and batch are 0 where they are not known */
     struct {
-        bool on; /* the script has its own loop; then steps and batch are 0 where not known */
-        bool torchrun;
         uint32_t measured_steps, exchanges;
         uint64_t trained_parameters;
         double seal_ms, sums_ms;      /* per step, on average; the sums are a part of compute_ms */
@@ -136,7 +135,7 @@ struct run_plan {
      * `servers` those that relay between sites. */
     struct {
         uint32_t sites, ranks, shard, servers;
-    } world;
+    } torchrun;
     struct plan_shapes shapes;                      /* parameters 0: it is no plan from shapes */
     struct plan_variant with_codec[PLAN_ENCODINGS]; /* by sync.between.codec */
     unsigned optimizer_slots;
@@ -268,11 +267,11 @@ void plan_shapes_print_proposal(const struct run_plan *p, FILE *out); /* its mem
 void plan_shapes_print(const struct run_plan *p, FILE *out);
 void plan_shapes_json(const struct run_plan *p, FILE *out); /* members, each after a comma */
 /* world.c: an unchanged program. All but the first need the link. */
-void plan_world_shapes(struct run_plan *p, const struct job_spec *spec,
-                       const struct plan_shapes *m);
-struct plan_way plan_world_way(const struct run_plan *p, struct plan_way w); /* adds the times */
-void plan_world_print(const struct run_plan *p, FILE *out);
-void plan_world_json(const struct run_plan *p, FILE *out); /* members, each after a comma */
+void plan_torchrun_shapes(struct run_plan *p, const struct job_spec *spec,
+                          const struct plan_shapes *m);
+struct plan_way plan_torchrun_way(const struct run_plan *p, struct plan_way w); /* adds the times */
+void plan_torchrun_print(const struct run_plan *p, FILE *out);
+void plan_torchrun_json(const struct run_plan *p, FILE *out); /* members, each after a comma */
 /* explain.c: fills the reasons. why: a script was not measured; NULL: nobody tried */
 void plan_explain(struct run_plan *p, const struct job_spec *spec, const char *why);
 void plan_explain_gpus(struct run_plan *p); /* replaces the reasons about GPUs */

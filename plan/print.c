@@ -59,9 +59,9 @@ static void print_nodes(const struct run_plan *p, const struct plan_site *s, FIL
         unsigned from = s->first_rank[n], end = s->first_rank[n + 1], lo = s->rank_lanes[from].lo,
                  hi = s->rank_lanes[end - 1].hi;
         snprintf(lanes, sizeof lanes,
-                 p->own.on ? ""
-                 : lo < hi ? "lanes %u-%u, "
-                           : "no lanes, ",
+                 p->mode != MODE_LANES ? ""
+                 : lo < hi             ? "lanes %u-%u, "
+                                       : "no lanes, ",
                  lo, hi - 1);
         fprintf(out, "    node %-4u ranks %u-%u, %s%s%s\n", n, from, end - 1, lanes,
                 p->measured ? SIZE_TEXT(s->node_memory_bytes[n]) : "memory unknown",
@@ -166,7 +166,7 @@ static void print_setting(const struct run_plan *p, FILE *out)
         fprintf(out, ", outer: auto");
     if (p->own.quorum && best->every > 1)
         fprintf(out, ", quorum: %u", p->own.quorum);
-    if (p->own.on && p->own.wait_s != WAIT_FOREVER)
+    if (p->mode != MODE_LANES && p->own.wait_s != WAIT_FOREVER)
         fprintf(out, ", wait: %us", p->own.wait_s);
     fprintf(out, "}}: ");
 }
@@ -234,9 +234,9 @@ static void print_costs(const struct run_plan *p, FILE *out)
 static void print_own_sizes(const struct run_plan *p, FILE *out)
 {
     fprintf(out, "plan of %s: %s", p->name,
-            p->own.torchrun     ? "one torchrun world over all sites"
-            : p->recovers_saved ? "the recovery run"
-                                : "a script with its own loop");
+            p->mode == MODE_TORCHRUN ? "one torchrun world over all sites"
+            : p->recovers_saved      ? "the recovery run"
+                                     : "a script with its own loop");
     if (p->steps)
         fprintf(out, ", about %" PRIu64 " steps", p->steps);
     if (p->measured && p->batch)
@@ -248,7 +248,7 @@ static void print_own_sizes(const struct run_plan *p, FILE *out)
 
 static void print_sites(const struct run_plan *p, FILE *out)
 {
-    if (p->own.on)
+    if (p->mode != MODE_LANES)
         print_own_sizes(p, out);
     else if (p->measured)
         print_sizes(p, out);
@@ -264,15 +264,15 @@ static void print_sites(const struct run_plan *p, FILE *out)
         via_width = MAX(via_width, (int)strlen(p->site[i].via));
     fprintf(out, "  %-10s %-*s %5s %7s%s%s\n", "site", via_width, "via", "ranks", "threads",
             p->measured ? "    memory" : "",
-            !p->own.on    ? "  lanes"
-            : p->measured ? "  shared memory per node"
-                          : "");
+            p->mode == MODE_LANES ? "  lanes"
+            : p->measured         ? "  shared memory per node"
+                                  : "");
     for (uint32_t i = 0; i < p->site_count; i++) {
         const struct plan_site *s = &p->site[i];
         fprintf(out, "  %-10s %-*s %5u %7u", s->name, via_width, s->via, s->ranks, s->threads);
         if (p->measured)
             fprintf(out, " %9s", SIZE_TEXT(s->memory_per_rank_bytes));
-        if (!p->own.on) {
+        if (p->mode == MODE_LANES) {
             fputs("  ", out);
             print_lanes(s, out);
         } else if (p->measured) {
@@ -291,7 +291,7 @@ static void print_sites(const struct run_plan *p, FILE *out)
 void run_plan_print(const struct run_plan *p, FILE *out)
 {
     (p->shapes.parameters ? plan_shapes_print : print_sites)(p, out);
-    (p->world.sites ? plan_world_print : plan_parts_print)(p, out);
+    (p->torchrun.sites ? plan_torchrun_print : plan_parts_print)(p, out);
     if (*p->link.text)
         print_link(p, out);
     plan_disk_print(p, out);
@@ -485,7 +485,7 @@ static void json_traffic(const struct run_plan *p, FILE *out)
 
 static void json_costs(const struct run_plan *p, FILE *out)
 {
-    (p->own.on ? json_own_steps : json_steps)(p, out);
+    (p->mode != MODE_LANES ? json_own_steps : json_steps)(p, out);
     json_traffic(p, out);
     fprintf(out,
             p->steps ? ",\"total_seconds_predicted\":%.3f" : ",\"total_seconds_predicted\":null",
@@ -510,8 +510,8 @@ static void json_sites(const struct run_plan *p, FILE *out)
     fprintf(out, "]");
     if (p->measured) {
         json_costs(p, out);
-    } else if (p->world.sites) {
-        plan_world_json(p, out);
+    } else if (p->torchrun.sites) {
+        plan_torchrun_json(p, out);
         json_link(p, out);
     } else {
         json_unknown(out);
@@ -536,8 +536,8 @@ int run_plan_print_json(const struct run_plan *p, FILE *out)
     plan_disk_json(p, out);
     plan_connections_json(p, out);
     plan_sent_files_json(p, out);
-    if (p->own.on)
-        fprintf(out, ",\"parallel\":\"%s\"", p->own.torchrun ? "torchrun" : "script");
+    if (p->mode != MODE_LANES)
+        fprintf(out, ",\"parallel\":\"%s\"", p->mode == MODE_TORCHRUN ? "torchrun" : "script");
     else
         fprintf(out, ",\"parallel\":{\"data\":%u,\"tensor\":%u,\"pipeline\":1,\"zero\":%u}",
                 data_parallel(p), p->parallel.tensor, p->parallel.shard);

@@ -288,7 +288,8 @@ static json_t *world_of(const struct report *r)
     for (char *word; *r->kernels && (word = strsep(&rest, " "));)
         json_array_append_new(kernels, text_value(word));
     return json_pack("{s:o, s:i, s:o, s:o}", "sites", sites, "ranks", (int)ranks, "lanes",
-                     r->own ? json_null() : json_integer(r->lanes), "kernels", kernels);
+                     r->mode != MODE_LANES ? json_null() : json_integer(r->lanes), "kernels",
+                     kernels);
 }
 
 static json_t *from_result(json_t *result, const char *key)
@@ -330,7 +331,8 @@ static json_t *export_of(json_t *result)
 static json_t *wan_of(const struct report *r)
 {
     json_t *bytes = r->have_wan ? json_integer((json_int_t)r->wan_bytes_sent) : json_null();
-    bool unknown = r->torchrun || (r->own && r->measured_from_step && r->site_count > 1);
+    bool unknown = r->mode == MODE_TORCHRUN ||
+                   (r->mode != MODE_LANES && r->measured_from_step && r->site_count > 1);
     json_t *rounds = unknown ? json_null() : json_integer((json_int_t)r->wan_rounds);
     return json_pack("{s:o, s:o}", "bytes_sent", bytes, "rounds", rounds);
 }
@@ -368,14 +370,14 @@ static json_t *whole(const struct report *r, const struct restarts *b, json_t *r
                             json_integer((json_int_t)r->measured_from_step));
     if (r->discarded_steps)
         json_object_set_new(all, "discarded_steps", json_integer(r->discarded_steps));
-    if (r->torchrun)
+    if (r->mode == MODE_TORCHRUN)
         json_object_set_new(all, "samples_counted", json_false());
-    if (r->torchrun || (r->own && r->steps && !r->samples))
+    if (r->mode == MODE_TORCHRUN || (r->mode != MODE_LANES && r->steps && !r->samples))
         json_object_set_new(all, "samples", json_null());
-    if (r->own)
+    if (r->mode != MODE_LANES)
         json_object_set_new(all, "batch",
                             r->batch ? json_integer((json_int_t)r->batch) : json_null());
-    if (r->own)
+    if (r->mode != MODE_LANES)
         json_object_set_new(all, "step_seconds", split_of(r, b));
     json_object_set_new(all, "world", world_of(r));
     json_object_set_new(all, "final", final_of(r, result));

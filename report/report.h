@@ -16,6 +16,7 @@
 #include <stdint.h>
 #include <stdio.h>
 #include "base/err.h"
+#include "base/mode.h"
 
 #define REPORT_SITES_MAX 8
 #define REPORT_RATE_MS 1000
@@ -61,9 +62,9 @@ struct report { /* plain values; whoever fills them owns what they point to */
     char checkpoint_path[256];
     uint64_t checkpoint_step, checkpoint_sites; /* sites: bit set */
     char spec_sha256[65], data_sha256[65];      /* "": null */
-    /* An own-loop run has no lanes, and steps without samples were not counted: both are null. */
-    bool own;
-    bool torchrun;                /* then its samples and its exchanges are not counted */
+    /* Without lanes, steps without samples were not counted, and both are null. With MODE_TORCHRUN,
+     * neither samples nor exchanges are counted. */
+    enum run_mode mode;
     uint64_t batch;               /* own: global; 0: null */
     const char *sources_json;     /* own: that of struct summary, or NULL */
     unsigned checkpoint_replicas; /* copies that the spec asks for */

@@ -60,8 +60,8 @@ const char *time_split_json(const struct time_split *t, const struct report *r,
         if (t->waiting_for_s[i] > 0)
             fprintf(f, "%s%s:%.5g", listed++ ? "," : "", name, t->waiting_for_s[i]);
     }
-    fputs(r->torchrun ? "},\"idle_share\":{" : "", f);
-    for (unsigned i = 0, listed = 0; r->torchrun && i < r->site_count; i++) {
+    fputs(r->mode == MODE_TORCHRUN ? "},\"idle_share\":{" : "", f);
+    for (unsigned i = 0, listed = 0; r->mode == MODE_TORCHRUN && i < r->site_count; i++) {
         json_quote(name, sizeof name, r->site[i].name);
         if (t->idle[i].is_known)
             fprintf(f, "%s%s:%.3g", listed++ ? "," : "", name, t->idle[i].share);

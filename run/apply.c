@@ -40,7 +40,7 @@ static int load_jobs(struct change *c, struct err *err)
         return err_set(err, rc, "the spec has errors");
     }
     TRY(rc);
-    if (!c->now.spec.torchrun)
+    if (c->now.spec.mode != MODE_TORCHRUN)
         return err_set(err, ERR_USAGE, "the new spec lacks `parallel: torchrun`");
     /* That default would move the program to wherever this command is typed. */
     if (getcwd(here, sizeof here) && strcmp(c->now.spec.worker.folder, here) == 0 &&

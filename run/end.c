@@ -97,10 +97,10 @@ static void print_resume(const struct supervisor *s, int code)
     if (resume_was_refused(&s->dir.undo, s->dir.run.path, &s->job.spec, code))
         return;
     bool may_fetch = code == err_exit_code(ERR_NOT_FOUND) && s->job.spec.checkpoint_to_count &&
-                     !s->job.spec.own_loop;
+                     s->job.spec.mode == MODE_LANES;
     if (!may_fetch && !can_go_on(s->cause && !s->wishes.first_ms ? code : 0))
         return;
-    if (s->job.spec.torchrun && !s->job.spec.checkpoint_folder) {
+    if (s->job.spec.mode == MODE_TORCHRUN && !s->job.spec.checkpoint_folder) {
         fprintf(stderr, "start a new run; a resume needs checkpoint.folder in the spec\n");
         return;
     }
@@ -117,7 +117,7 @@ static void print_summary(const struct supervisor *s, bool over, const char *rea
 {
     char error[2 * TEXT_LIMIT];
     const char *dir = s->dir.run.path;
-    if (over || !s->cause || s->signo || !s->job.spec.own_loop ||
+    if (over || !s->cause || s->signo || s->job.spec.mode == MODE_LANES ||
         !resume_was_refused(&s->dir.undo, dir, &s->job.spec, s->cause->code)) {
         live_summary(dir, stderr);
         return;
@@ -177,7 +177,7 @@ bool supervisor_pauses(struct supervisor *s)
 {
     char status[32], error[2 * TEXT_LIMIT] = "";
     rundirs_status(s->dir.run.path, status, sizeof status);
-    if (!s->job.spec.torchrun || s->signo || strcmp(status, "completed") == 0)
+    if (s->job.spec.mode != MODE_TORCHRUN || s->signo || strcmp(status, "completed") == 0)
         return false;
     if (s->cause)
         reason_of(s, s->cause, error, sizeof error);

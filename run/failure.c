@@ -36,7 +36,7 @@ int job_load_or_print(struct job *job, const char *verb, const char *file,
 static unsigned files_needed(const struct job_spec *spec, const char *joined)
 {
     /* A server that relays has five links to each rank: three of its parent, two of its program. */
-    unsigned processes = 0, per_rank = spec->torchrun ? 3 : 1;
+    unsigned processes = 0, per_rank = spec->mode == MODE_TORCHRUN ? 3 : 1;
     for (const struct job_site *s = spec->sites; s < spec->sites + spec->site_count; s++)
         if (!joined || strcmp(s->name, joined) == 0)
             processes += per_rank * s->ranks + s->ps_shards + MAX(s->nodes, 1U);

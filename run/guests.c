@@ -8,7 +8,7 @@
 
 struct guests guests_of(const struct job_spec *spec)
 {
-    struct guests g = {.site_count = spec->own_loop ? spec->site_count : 0};
+    struct guests g = {.site_count = spec->mode != MODE_LANES ? spec->site_count : 0};
     for (unsigned i = 0; i < g.site_count; i++) {
         snprintf(g.site[i].name, sizeof g.site[i].name, "%s", spec->sites[i].name);
         g.site[i].is_guest = spec->sites[i].via == VIA_JOIN;

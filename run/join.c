@@ -94,9 +94,9 @@ void join_end_at_sigterm(const struct join_request *q)
 
 static const char *what_others_do(const struct joining *j)
 {
-    return j->torchrun   ? "the program is first asked to save"
-           : j->own_loop ? "the other sites go on with a smaller global batch"
-                         : "the other sites take over its lanes and replicas";
+    return j->mode == MODE_TORCHRUN ? "the program is first asked to save"
+           : j->mode != MODE_LANES  ? "the other sites go on with a smaller global batch"
+                                    : "the other sites take over its lanes and replicas";
 }
 
 /* Its signals come to everyone and more than once: the first makes the site leave, and what takes
@@ -340,8 +340,8 @@ static int supervise(struct joining *j, struct echo *echo, struct err *err)
             if (!agent_ended(j, process_exit_code(end)))
                 return 0;
             /* A run that has said so is back in a moment. */
-            const bool hurries =
-                j->torchrun && (agent_is(j, "stopped") || (agent_is(j, "needed") && !j->q->node));
+            const bool hurries = j->mode == MODE_TORCHRUN &&
+                                 (agent_is(j, "stopped") || (agent_is(j, "needed") && !j->q->node));
             if (hurries && !j->q->node) /* the next start has failures of its own */
                 script_ends_forget(j->dir);
             nanosleep(&(struct timespec){hurries ? 0 : AGAIN_MS / 1000, 0}, NULL);
@@ -392,8 +392,8 @@ static int open_nodes(struct joining *j, const struct job_spec *spec, struct err
                        j->q->node, j->site, count);
     struct job_worker worker;
     j->has_script = job_worker_of(spec, &worker);
-    j->own_loop = spec->own_loop, j->torchrun = spec->torchrun;
-    j->patience.keeps_ranks = spec->torchrun && !spec->silence_s;
+    j->mode = spec->mode;
+    j->patience.keeps_ranks = spec->mode == MODE_TORCHRUN && !spec->silence_s;
     j->nodes = nodes_open(j->dir, j->q, count, patience_of(&j->patience));
     return 0;
 }
@@ -555,7 +555,7 @@ int joining_visit(const struct join_request *q, bool second, bool *interrupted)
             fprintf(stderr, "%s\n", err.text);
         return j.is_dismissed ? 0 : err_print(q->verb, &err);
     }
-    struct echo *echo = j.torchrun && !q->node ? echo_open(j.dir, j.site) : NULL;
+    struct echo *echo = j.mode == MODE_TORCHRUN && !q->node ? echo_open(j.dir, j.site) : NULL;
     int rc = supervise(&j, echo, &err);
     echo_close(echo);
     if ((rc < 0 || j.code) && !signals) /* the run may be between two versions, for a moment */

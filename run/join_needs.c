@@ -148,7 +148,7 @@ int joining_check_needs(const struct joining *j, const struct job *own, struct e
 {
     char *list = NULL;
     size_t size = 0;
-    if (!own->spec.torchrun || j->second)
+    if (own->spec.mode != MODE_TORCHRUN || j->second)
         return 0;
     struct needs *n = malloc(sizeof *n);
     FILE *f = open_memstream(&list, &size);

@@ -24,12 +24,12 @@ void joining_tell_output(const struct joining *j, const struct job_spec *spec)
     const enum output_choice choice = output_consent_read(j->dir).choice;
     const enum output_policy policy =
         output_policy_of(choice, spec->encryption.key != NULL, j->q->ranks > 0);
-    if (!spec->torchrun && j->q->logs && choice == OUTPUT_SEND)
+    if (spec->mode != MODE_TORCHRUN && j->q->logs && choice == OUTPUT_SEND)
         (void)fprintf(stderr,
                       "viaduct %s: warning: --logs send has no effect without `parallel: "
                       "torchrun`\n",
                       j->q->verb);
-    if (!spec->torchrun || j->q->node)
+    if (spec->mode != MODE_TORCHRUN || j->q->node)
         return;
     if (policy == OUTPUT_SENT)
         (void)fprintf(stderr,

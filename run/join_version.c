@@ -127,7 +127,7 @@ static bool is_torchrun(const struct joining *j)
     struct job *job = calloc(1, sizeof *job);
     CHECK(job != NULL);
     (void)job_load(job, path_of(j, "spec.yaml", path), NULL, 0, false, &(struct err)ERR_INIT);
-    const bool is = job->spec.torchrun;
+    const bool is = job->spec.mode == MODE_TORCHRUN;
     job_fini(job);
     free(job);
     return is;

@@ -102,7 +102,7 @@ void version_tell_full_disk(const struct joining *j, uint64_t wait_ms)
     struct err ignored = ERR_INIT;
     struct asking a = {.j = j, .err = &ignored, .no_room.kind = VERSION_NO_ROOM};
     const uint64_t until_ms = clock_now_ms() + wait_ms;
-    const int why = j->torchrun ? full_disk_error(j->dir) : 0;
+    const int why = j->mode == MODE_TORCHRUN ? full_disk_error(j->dir) : 0;
     (void)snprintf(a.no_room.text, sizeof a.no_room.text, "%s", strerror(why));
     while (why && converse(&a, &ops, TELL_MS) == 0 && !a.has_told && clock_now_ms() < until_ms)
         sleep(1);

@@ -145,7 +145,7 @@ static void print_ways_on(const char *dir, FILE *out)
     (void)job_load(job, path, NULL, 0, false, &(struct err)ERR_INIT);
     fprintf(out,
             "  if the coordinator's machine works, check the network and `viaduct status` there\n");
-    if (job->spec.own_loop)
+    if (job->spec.mode != MODE_LANES)
         fprintf(
             out,
             "  if it is lost for good, at one site: viaduct takeover %s%s --door THIS_HOST:PORT\n",

@@ -43,8 +43,9 @@ struct joining {
     struct link *idle_link; /* it is open, and no question is under way */
     char waits_for[TEXT_LIMIT];
     char job_name[128];
-    struct needs needs;                  /* as they come before the answer */
-    bool own_loop, torchrun, has_script; /* of the run's spec */
+    struct needs needs; /* as they come before the answer */
+    enum run_mode mode; /* of the run's spec */
+    bool has_script;
     struct err err;
     /* the agent */
     struct opened_run run;

@@ -281,13 +281,13 @@ static int submit(struct kubernetes *k, const struct job_spec *spec, const char 
     TRY(fs_mkdirs(&fs_real, k->folder, err));
     fix_context(k);
     TRY(write_job(k, spec, path, err));
-    if (spec->own_loop)
+    if (spec->mode != MODE_LANES)
         TRY(hash_given(path, run_dir, spec, &given, err));
     TRY(look_at_job(k, &k->is_kept, err));
     if (k->is_kept)
         return keep_job(k, given_file, &given, err);
     TRY(delete_objects(k, err));
-    if (spec->own_loop)
+    if (spec->mode != MODE_LANES)
         TRY(fs_publish_secret(&fs_real, given_file, &given, sizeof given, err));
     k->made = true;
     TRY(create_secret(k, token_file, err));

@@ -109,7 +109,7 @@ static int write_report(const char *dir, const struct job_spec *spec, const stru
                        .train_loss = NAN,
                        .site_count = 1,
                        .site = {{.name = spec->sites[0].name}},
-                       .own = spec->own_loop,
+                       .mode = spec->mode,
                        .have_checkpoint = true,
                        .checkpoint_step = meta->trained_steps,
                        .checkpoint_sites = 1};

@@ -54,14 +54,14 @@ static int set_up_visit(struct world *w, struct err *err)
         ranks += i == w->site_index ? 0 : spec->sites[i].ranks;
     if (!w->run->site)
         return err_set(err, ERR_USAGE, "choose the site of this MPI job with --site NAME");
-    if (spec->own_loop && w->mpi.ranks != spec->sites[w->site_index].ranks)
+    if (spec->mode != MODE_LANES && w->mpi.ranks != spec->sites[w->site_index].ranks)
         return err_set(
             err, ERR_USAGE,
             "site '%s' has %u ranks in the spec, and this MPI job has %u. With "
             "`parallel: script` or `torchrun` all sites count on the spec: use mpirun -n %u",
             w->site, spec->sites[w->site_index].ranks, w->mpi.ranks,
             spec->sites[w->site_index].ranks);
-    if (!spec->own_loop && ranks > spec->lanes)
+    if (spec->mode == MODE_LANES && ranks > spec->lanes)
         return err_set(err, ERR_USAGE,
                        "%u ranks over all sites (%u in this MPI job) need at least as many lanes, "
                        "but train.lanes is %u; start fewer ranks",
@@ -277,7 +277,7 @@ static void clean_host(const struct world *w, int code)
 static bool has_servers(const struct world *w)
 {
     const struct job_spec *spec = &w->job.spec;
-    return !spec->own_loop && (spec->site_count > 1 || spec->sites[0].ps_shards > 0);
+    return spec->mode == MODE_LANES && (spec->site_count > 1 || spec->sites[0].ps_shards > 0);
 }
 
 static int take_part(struct world *w, bool completed, int *code, struct err *err)
@@ -291,7 +291,7 @@ static int take_part(struct world *w, bool completed, int *code, struct err *err
                          .threads = w->job.spec.sites[w->site_index].threads,
                          .ranks = w->mpi.ranks,
                          .script = own,
-                         .restarts = w->job.spec.own_loop,
+                         .restarts = w->job.spec.mode != MODE_LANES,
                          .grace_s = own ? script.grace_s : 0,
                          .visiting = w->run->coordinator != NULL,
                          .spread = is_spread(w),

@@ -86,7 +86,7 @@ static int find(struct origin *o, struct err *err)
 /* Sites of an own loop take the weights of the first that is there. */
 static int check_order_of_sites(const struct job_spec *spec, struct err *err)
 {
-    for (unsigned i = 1; spec->own_loop && i < spec->site_count; i++)
+    for (unsigned i = 1; spec->mode != MODE_LANES && i < spec->site_count; i++)
         if (spec->sites[i - 1].via == VIA_JOIN && spec->sites[i].via != VIA_JOIN)
             return err_set(err, ERR_USAGE,
                            "--from: site '%s' joins, so it lacks the checkpoint; list it after "
@@ -132,7 +132,7 @@ int origin_check_spec(const struct origin *o, const struct job_spec *spec, bool 
     if (!o->given || !job_has_hub(spec) || origin_is_at_sites(o, spec, resume) ||
         (resume && spec->checkpoint_to_count && store_is_address(o->given)))
         return 0;
-    if (spec->torchrun && !resume)
+    if (spec->mode == MODE_TORCHRUN && !resume)
         return err_set(err, ERR_USAGE,
                        "--from: with a hub, the checkpoint must lie at a site. Run `viaduct ckpt "
                        "download %s DIR` at one site, and give that DIR to --from",
@@ -141,9 +141,10 @@ int origin_check_spec(const struct origin *o, const struct job_spec *spec, bool 
                    "--from is not possible with a hub, which cannot give a checkpoint to the "
                    "sites that join. %s. To continue a lost run, use `viaduct takeover`, "
                    "or --resume with its store in checkpoint.to, or a spec without the hub",
-                   spec->torchrun ? "To start a new run from a site's copy, leave out --resume"
-                                  : "A script can load the file that `viaduct ckpt convert` "
-                                    "makes of the checkpoint");
+                   spec->mode == MODE_TORCHRUN
+                       ? "To start a new run from a site's copy, leave out --resume"
+                       : "A script can load the file that `viaduct ckpt convert` "
+                         "makes of the checkpoint");
 }
 
 static bool is_of_torchrun(const struct origin *o)
@@ -154,13 +155,13 @@ static bool is_of_torchrun(const struct origin *o)
 
 static int check_torchrun(const struct origin *o, const struct job_spec *spec, struct err *err)
 {
-    if (!o->manifest.meta.spec_yaml || spec->torchrun == is_of_torchrun(o))
+    if (!o->manifest.meta.spec_yaml || (spec->mode == MODE_TORCHRUN) == is_of_torchrun(o))
         return 0;
     return err_set(
         err, ERR_USAGE,
         "--from: only %s has `parallel: torchrun`, whose checkpoints are the program's own files",
-        spec->torchrun ? "this spec, not that of the checkpoint,"
-                       : "the checkpoint's spec, not this one,");
+        spec->mode == MODE_TORCHRUN ? "this spec, not that of the checkpoint,"
+                                    : "the checkpoint's spec, not this one,");
 }
 
 /* Up to 0.5.0, the parameter servers could run the optimizer of a PyTorch script. */
@@ -189,14 +190,15 @@ int origin_open(struct origin *o, const struct job_spec *spec, struct err *err)
     TRY(find(o, err));
     TRY(encryption_check_origin(o->dir, &o->manifest, spec, err));
     TRY(check_torchrun(o, spec, err));
-    if (spec->own_loop && is_of_earlier_interface(o))
+    if (spec->mode != MODE_LANES && is_of_earlier_interface(o))
         return check_migration(spec, err);
-    if (spec->own_loop == (o->manifest.meta.script_json != NULL))
+    if ((spec->mode != MODE_LANES) == (o->manifest.meta.script_json != NULL))
         return check_model(o, spec, err);
     return err_set(err, ERR_USAGE,
                    "--from: the checkpoint was made %s `parallel: script`, and this spec is %s it. "
                    "A script can load the file that `viaduct ckpt convert` makes of the checkpoint",
-                   spec->own_loop ? "without" : "with", spec->own_loop ? "with" : "without");
+                   spec->mode != MODE_LANES ? "without" : "with",
+                   spec->mode != MODE_LANES ? "with" : "without");
 }
 
 static bool is_at(const struct origin *o, const char *path)
@@ -305,7 +307,7 @@ unsigned origin_writer(const struct origin *o, const struct job_spec *spec)
     struct err ignored = ERR_INIT;
     const char *text = o->manifest.meta.spec_yaml;
     unsigned site = o->manifest.meta.site_index;
-    if (!text || !spec->own_loop)
+    if (!text || spec->mode == MODE_LANES)
         return site;
     struct job *was = calloc(1, sizeof *was);
     CHECK(was != NULL);
@@ -334,7 +336,7 @@ int origin_give_checkpoint(const struct origin *o, const struct job_spec *spec, 
 {
     char path[PATH_MAX + 128];
     unsigned site = origin_site(o, spec);
-    if (spec->own_loop && is_of_earlier_interface(o))
+    if (spec->mode != MODE_LANES && is_of_earlier_interface(o))
         return err_set(err, ERR_USAGE,
                        "--from: a checkpoint of the earlier interface goes on in a new run, so "
                        "leave out --resume");

@@ -21,7 +21,7 @@ static const char *path_of(const char *run_dir, const char *name, char out[PATH_
 
 bool origin_is_at_sites(const struct origin *o, const struct job_spec *spec, bool resume)
 {
-    return o->given && !resume && spec->torchrun && job_has_hub(spec) &&
+    return o->given && !resume && spec->mode == MODE_TORCHRUN && job_has_hub(spec) &&
            !store_is_address(o->given);
 }
 

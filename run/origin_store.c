@@ -89,7 +89,7 @@ int origin_give_others(const struct origin *o, const struct job_spec *spec, cons
         unsigned site = origin_site(&other, spec);
         bool has_place = m->step != o->manifest.meta.step ||
                          (site == origin_writer(&other, spec) && site != origin_site(o, spec));
-        if (!has_place && spec->own_loop)
+        if (!has_place && spec->mode != MODE_LANES)
             (void)fputs("viaduct run: warning: one site's stored state is left out, because the "
                         "spec lacks a site of that step, or lets it join. Another site's state "
                         "replaces it, so the result may differ from the run's\n",

@@ -44,7 +44,7 @@ uint32_t restore_stored_leader(const struct job_spec *spec, const char *job)
 
 int restore_outrank_hubs(const struct rundir *run, const struct job_spec *spec, struct err *err)
 {
-    const uint32_t leader = spec->own_loop ? restore_stored_leader(spec, run->job) : 0;
+    const uint32_t leader = spec->mode != MODE_LANES ? restore_stored_leader(spec, run->job) : 0;
     return leader ? leader_write_made(run->path, MIN(leader, (uint32_t)LEADER_MAX), err) : 0;
 }
 
@@ -64,7 +64,7 @@ static int fetch(const char *dir, const struct job_spec *spec, struct backup_sto
                                .spec = spec,
                                .oldest = *newest,
                                .held = *newest,
-                               .annuls = spec->own_loop ? NULL : coordinator_annuls,
+                               .annuls = spec->mode != MODE_LANES ? NULL : coordinator_annuls,
                                .tell = tell};
     r.oldest.steps += keeps_branch;
     for (unsigned i = 0; i < spec->site_count; i++)
@@ -111,8 +111,8 @@ static int look_at_disk(struct on_disk *d, const struct job_spec *spec, struct e
     }
     (void)snprintf(root, sizeof root, "%s/ckpt", d->dir);
     if (!job_has_hub(spec) &&
-        ckpt_newest(&fs_real, root, &found, &m, spec->own_loop ? NULL : is_annulled, NULL, d,
-                    &none) == 0) {
+        ckpt_newest(&fs_real, root, &found, &m, spec->mode != MODE_LANES ? NULL : is_annulled, NULL,
+                    d, &none) == 0) {
         d->newest =
             (struct backup_point){m.meta.generation, m.meta.sequence / 2, m.meta.trained_steps};
         ckpt_manifest_fini(&m);

@@ -196,7 +196,7 @@ static int load_from_manifest(const char *dir, const struct job *job, struct job
         rc = check_pruning(dir, &old->spec, &job->spec, from, err);
     if (rc == 0)
         rc = coordinator_can_resume(&job->spec, from ? from : &m.meta, err);
-    if (rc == 0 && !job->spec.own_loop)
+    if (rc == 0 && job->spec.mode == MODE_LANES)
         warn_without_trained(dir, &job->spec, &m.meta);
     ckpt_manifest_fini(&m);
     return rc;
@@ -260,7 +260,8 @@ static int outdate_sites(const char *dir, const struct job_spec *spec, const cha
                                                 "  sync.between.replay",
                                                 "  log",
                                                 "  data"};
-    bool matters = spec->torchrun && changes && strstr(changes, "  sites["), all_follow = true;
+    bool matters = spec->mode == MODE_TORCHRUN && changes && strstr(changes, "  sites["),
+         all_follow = true;
     for (unsigned i = 0; changes && i < ARRAY_LEN(read_by_sites); i++)
         matters = matters || strstr(changes, read_by_sites[i]);
     undo->outdates_sites = matters;
@@ -282,7 +283,7 @@ static int outdate_sites(const char *dir, const struct job_spec *spec, const cha
 static void warn_of_batch(const char *dir, const struct job_spec *old, const struct job_spec *now)
 {
     struct err why = ERR_INIT;
-    if (now->torchrun && version_check_batch(dir, old, now, &why) < 0)
+    if (now->mode == MODE_TORCHRUN && version_check_batch(dir, old, now, &why) < 0)
         fprintf(stderr, "viaduct run: warning: unless the program adapts its batch, %s\n",
                 why.text);
 }
@@ -393,7 +394,7 @@ int rundirs_completed(const char *dir, const struct job *job, bool *completed, s
                 old->spec.prune.sparsity == job->spec.prune.sparsity &&
                 old->spec.prune.epochs == job->spec.prune.epochs;
     /* the length of an own loop is usually one of the script's arguments */
-    if (rc == 0 && job->spec.own_loop)
+    if (rc == 0 && job->spec.mode != MODE_LANES)
         same = same && same_arguments(&old->spec.worker, &job->spec.worker);
     *completed = rc == 0 && same && report_is_of(dir, old);
     if (*completed && changes && !job_starts_recovery(&job->spec)) { /* or the second takes them */

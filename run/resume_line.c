@@ -188,7 +188,7 @@ static void print_anew(const char *dir, FILE *out)
                 "a new "
                 "run: %s %s %s --dir ANOTHER%s\n",
                 !own_program ? ""
-                : job->spec.own_loop || job_worker_is_python(&script)
+                : job->spec.mode != MODE_LANES || job_worker_is_python(&script)
                     ? "lower it in the script or in worker.args, and "
                     : "lower it in the program, or in train.optimizer.lr if it uses that, and ",
                 program, slurm_first_site(&job->spec) < 0 ? "run" : "submit", spec,

@@ -161,7 +161,7 @@ static bool script_failed(const struct resume_undo *u, const char *dir, const st
     if (strcmp(status, "stopped") == 0)
         return job_has_hub(spec) && some_site_failed(u, dir);
     return code == err_exit_code(ERR_JOB) &&
-           (spec->torchrun || strncmp(error, "worker ", strlen("worker ")) == 0);
+           (spec->mode == MODE_TORCHRUN || strncmp(error, "worker ", strlen("worker ")) == 0);
 }
 
 bool resume_was_refused(const struct resume_undo *u, const char *dir, const struct job_spec *spec,
@@ -173,7 +173,8 @@ bool resume_was_refused(const struct resume_undo *u, const char *dir, const stru
     if (code == err_exit_code(ERR_USAGE))
         return true;
     /* A wrong argument, say. */
-    return spec->own_loop && (u->ended_well || u->goes_back) && script_failed(u, dir, spec, code) &&
+    return spec->mode != MODE_LANES && (u->ended_well || u->goes_back) &&
+           script_failed(u, dir, spec, code) &&
            !(metrics_newest(dir, &newest) && newest.step > u->step);
 }
 
@@ -205,7 +206,7 @@ static int undo(const struct resume_undo *u, const char *dir, const struct job_s
     origin_drop_aside(dir, u->aside);
     if (u->goes_back)
         update_stores(dir, spec);
-    if (spec->torchrun && spec->checkpoint_folder)
+    if (spec->mode == MODE_TORCHRUN && spec->checkpoint_folder)
         fprintf(stderr,
                 "viaduct run: warning: the folder %s stays as this attempt has left it%s. A resume "
                 "and the export take the run's newest copy. To get that copy's files: python3 -m "

@@ -378,7 +378,7 @@ void slurm_run_step(const struct slurm_run *r, unsigned site, unsigned node, str
 const char *slurm_run_signal(struct slurm_run *r, int signo)
 {
     if (signo == SIGUSR1) {
-        if (r->spec->torchrun && !r->warned)
+        if (r->spec->mode == MODE_TORCHRUN && !r->warned)
             preemption_note_signal(
                 r->run_dir, signo,
                 r->planned_end_s ? MAX(r->planned_end_s - now_s(), (int64_t)1) : 0);
@@ -570,7 +570,7 @@ int slurm_run_end(struct slurm_run *r, const char *status, int code)
     bool requeued = slurm_was_requeued(&job, r->env.restart),
          again =
              slurm_may_retry(&r->book, cause, r->settings->retries) && !service_is_held(r->run_dir);
-    if (again && !requeued && cause == CAUSE_TIME_LIMIT && r->spec->torchrun &&
+    if (again && !requeued && cause == CAUSE_TIME_LIMIT && r->spec->mode == MODE_TORCHRUN &&
         (strcmp(r->verb, "run") == 0 || preemption_has_run(r->run_dir, r->started_s)) &&
         preemption_gets_no_further(r->run_dir, r->verb, r->go_on)) {
         (void)append_end(r, "end", cause, now_s(), &err);

@@ -145,7 +145,8 @@ static int find_shared_memory(const struct supervisor *s, struct err *err)
     uint64_t need = 0, bytes;
     char note[400];
     bool own = job_worker_of(&s->job.spec, &worker);
-    if (s->job.spec.own_loop) /* the user's VIADUCT_SHM_DIR is the way out of a small /dev/shm */
+    if (s->job.spec.mode !=
+        MODE_LANES) /* the user's VIADUCT_SHM_DIR is the way out of a small /dev/shm */
         return 0;
     for (unsigned i = 0; i < s->job.spec.site_count && !own; i++)
         if (s->job.spec.sites[i].via == VIA_LOCAL) { /* MPI has memory of its own */
@@ -220,11 +221,11 @@ static int tell_completed(struct supervisor *s, int *code)
     s->goes_on = job_starts_recovery(&s->job.spec);
     if (s->goes_on)
         return 0;
-    if (s->job.spec.torchrun)
+    if (s->job.spec.mode == MODE_TORCHRUN)
         fprintf(stderr, "viaduct run: this run is complete. To train longer, resume with other "
                         "worker.args. If you have only edited the program, add --from and the last "
                         "step. To go back to an earlier save, add --from and its step\n");
-    else if (s->job.spec.own_loop && !s->job.spec.recovery.teacher)
+    else if (s->job.spec.mode != MODE_LANES && !s->job.spec.recovery.teacher)
         fprintf(stderr, "viaduct run: this run is complete. If the script's loop is longer now, "
                         "resume with its new length: train.steps=N or train.epochs=N\n");
     if (s->job.spec.checkpoint_to_count)
@@ -266,7 +267,7 @@ static int prepare(struct supervisor *s, const struct run_request *q, int *code,
         TRY(rundirs_completed(dir, &s->job, &completed, err));
     if (completed)
         return tell_completed(s, code);
-    if (s->job.spec.encryption.key && s->job.spec.own_loop)
+    if (s->job.spec.encryption.key && s->job.spec.mode != MODE_LANES)
         TRY(crypt_check_memory(err));
     if (s->job.spec.checkpoint_to_count && store_check_tool(err) < 0)
         return err_wrap(err, "checkpoint.to");
@@ -328,7 +329,7 @@ static int supervise(struct supervisor *s, const struct run_request *q, int *cod
     if (s->job.spec.encryption.key)
         TRY(crypt_check_memory(err));
     show_plan(s, !s->version.follows_pause);
-    if (s->job.spec.torchrun && !s->version.follows_pause)
+    if (s->job.spec.mode == MODE_TORCHRUN && !s->version.follows_pause)
         fprintf(stderr, "to watch the run in a browser, open %s/report.html\n", s->dir_name);
     recovery_link(s->dir.run.path);
     const bool was_held = service_is_held(s->dir.run.path);

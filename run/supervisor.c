@@ -342,8 +342,8 @@ static void on_interrupt(void *arg, int signo)
 {
     struct supervisor *s = arg;
     char note[120];
-    const char *does = s->job.spec.torchrun ? "asking the program to save and stop"
-                                            : "saving a checkpoint and stopping";
+    const char *does = s->job.spec.mode == MODE_TORCHRUN ? "asking the program to save and stop"
+                                                         : "saving a checkpoint and stopping";
     /* Slurm's signals come to everyone and more than once; what takes too long it kills itself */
     if (s->slurm) {
         bool first = !slurm_run_signalled(s->slurm);
@@ -491,7 +491,7 @@ static int expect_mpi_hosts(struct supervisor *s, const char *site, struct err *
 static void show_first_rank(struct supervisor *s)
 {
     const struct job_spec *spec = &s->job.spec;
-    for (unsigned i = 0; spec->torchrun && i < spec->site_count; i++)
+    for (unsigned i = 0; spec->mode == MODE_TORCHRUN && i < spec->site_count; i++)
         if (spec->sites[i].ranks && spec->sites[i].via != VIA_JOIN) {
             live_show_output(s->live, spec->sites[i].name);
             return;

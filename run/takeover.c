@@ -105,7 +105,7 @@ static int open_site(struct taking *t, struct err *err)
                        dir, SHELL_WORD(dir), SHELL_WORD(dir));
     TRY(home_refuse_copy(dir, "and only one folder can be the site", err));
     TRY(load_spec(t->site_dir.path, &t->before, NULL, err));
-    if (!spec->own_loop)
+    if (spec->mode == MODE_LANES)
         return err_set(err, ERR_USAGE,
                        "a takeover needs `parallel: script`. Resume this run from this site's "
                        "checkpoints instead: copy %s/ckpt into a new directory, and name that one "

@@ -61,7 +61,7 @@ int takeover_fence(const char *dir, const struct job_spec *spec, struct err *err
 {
     struct rundir run;
     struct err none = ERR_INIT;
-    if (!spec->own_loop)
+    if (spec->mode == MODE_LANES)
         return 0;
     shm_sweep(); /* a mark that nobody needs any more */
     if (rundir_look(&run, dir, &none) < 0)
@@ -106,7 +106,7 @@ int takeover_fence_successor(const char *dir, const struct job_spec *spec, bool 
 {
     char answer[PATH_MAX];
     struct enrol_token later;
-    if (!spec->own_loop || rundirs_has_joined(dir))
+    if (spec->mode == MODE_LANES || rundirs_has_joined(dir))
         return 0;
     snprintf(answer, sizeof answer, SUCCESSOR_TOKEN_FILE, dir);
     bool is_taken = has_token(answer, &later);

@@ -55,7 +55,7 @@ void uploads_start(struct uploads *u, const char *dir, const struct job_spec *sp
     unlink(path);
     (void)snprintf(path, sizeof path, "%s/" BACKUP_REQUESTS_DIR, dir);
     tree_remove(path);
-    if (u->count && spec->own_loop && fs_mkdirs(&fs_real, path, &none) < 0)
+    if (u->count && spec->mode != MODE_LANES && fs_mkdirs(&fs_real, path, &none) < 0)
         (void)fprintf(stderr, "warning: sites cannot restore from a store: %s\n", none.text);
     for (unsigned i = u->count; i < CHECKPOINT_STORES_MAX; i++)
         store_status_write(dir, i, NULL);

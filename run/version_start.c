@@ -59,7 +59,7 @@ int version_choose(struct version_start *v, const struct run_request *q, const c
                    struct job *job, struct err *err)
 {
     char path[PATH_BYTES], before[SHA256_HEX + 1] = "";
-    if (!job->spec.torchrun || strlen(dir) >= PATH_MAX / 2)
+    if (job->spec.mode != MODE_TORCHRUN || strlen(dir) >= PATH_MAX / 2)
         return 0;
     const struct slurm_environment slurm = slurm_environment_read();
     const struct version_facts facts = versions_read(dir);
@@ -119,7 +119,7 @@ static int try_packing(const struct job_spec *spec, struct err *err)
 
 bool version_continues(const char *dir, const struct job_spec *spec)
 {
-    if (!spec->torchrun || !versions_read(dir).now.current)
+    if (spec->mode != MODE_TORCHRUN || !versions_read(dir).now.current)
         return false;
     const int rc = try_packing(spec, &(struct err)ERR_INIT);
     return rc == 0 || rc == ERR_CONFLICT; /* a new snapshot refuses that */
@@ -244,7 +244,7 @@ int version_begin(const struct version_start *v, const char *dir, const struct j
     struct takeover took;
     struct versions now = v->chosen;
     const struct job_spec *spec = &job->spec;
-    if (!spec->torchrun)
+    if (spec->mode != MODE_TORCHRUN)
         return check_git(spec, err);
     /* The spec of such a hub has the overrides of the site that has made it. */
     TRY(takeover_read(dir, &took, err));

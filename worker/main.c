@@ -323,7 +323,7 @@ static int become_script(const struct rank *r, const struct job_worker *script, 
     c.tell.ranks = LAUNCH_NUMBER(mpi_environment_read().ranks);
     struct launch what = {
         .tell = c.tell, .program = c.program, .argv = c.argv, .env = c.env, .folder = c.folder};
-    int rc = script->own_loop ? place_script(r, script, &c, err) : 0;
+    int rc = script->spec ? place_script(r, script, &c, err) : 0;
     if (rc == 0) /* mpirun may print to the user's terminal */
         secrets_mask_output(&r->job.secrets);
     if (rc == 0)
@@ -359,7 +359,7 @@ static int load(struct rank *r, struct err *err)
     TRY(job_load(&r->job, path, NULL, 0, false, err));
     if (mpi_environment_read().ranks) { /* all other ranks have it from their agent */
         patience_set(r->job.spec.silence_s);
-        patience_set_unchanged_program(r->job.spec.torchrun);
+        patience_set_unchanged_program(r->job.spec.mode == MODE_TORCHRUN);
     }
     for (uint32_t i = 0; i < r->job.spec.site_count; i++) {
         if (strcmp(r->job.spec.sites[i].name, r->site) != 0)

@@ -124,9 +124,9 @@ static bool has_all_steps(const struct training *g)
 {
     const struct job_spec *s = &g->job.spec;
     const struct ckpt_meta *meta = &g->m->meta;
-    return s->own_loop ? meta->sequence % 2 == 1
-                       : s->prune.sparsity == 0 && meta->samples_per_pass &&
-                             g->t->step >= job_steps(s, meta->samples_per_pass);
+    return s->mode != MODE_LANES ? meta->sequence % 2 == 1
+                                 : s->prune.sparsity == 0 && meta->samples_per_pass &&
+                                       g->t->step >= job_steps(s, meta->samples_per_pass);
 }
 
 /* Why the manifest's spec does not do, or NULL. */
@@ -186,7 +186,7 @@ static int load_spec(struct training *g, struct err *err)
 static const char *why_inexact(const struct training *g)
 {
     const struct job_spec *s = &g->job.spec;
-    if (s->own_loop && names_sites(g->d->a))
+    if (s->mode != MODE_LANES && names_sites(g->d->a))
         return "other ranks have other random numbers";
     return g->t->without.count ? "the random numbers and buffers of a site are missing" : NULL;
 }
@@ -282,7 +282,7 @@ static int place(const struct training *g, struct ckpt_manifest *m, unsigned sit
     if (rc < 0)
         return err_errno(err, -rc, "cannot move the checkpoint to %s", dir);
     hex_of(id, JOB_ID_BYTES, meta->job_id);
-    return job_has_hub(s) || g->absent || (s->own_loop && names_sites(g->d->a))
+    return job_has_hub(s) || g->absent || (s->mode != MODE_LANES && names_sites(g->d->a))
                ? publish_with_local_sites(g, m, dir, err)
                : ckpt_publish(&fs_real, dir, m, err);
 }
@@ -299,7 +299,7 @@ static int place_as_new_job(struct training *g, struct err *err)
         site = (site + 1) % s->site_count;
     random_bytes(id, sizeof id);
     TRY(place(g, g->m, site, id, err));
-    for (unsigned i = 0; s->own_loop && !names_sites(g->d->a) && i < s->site_count; i++) {
+    for (unsigned i = 0; s->mode != MODE_LANES && !names_sites(g->d->a) && i < s->site_count; i++) {
         struct ckpt_manifest m;
         if (i == site || !trains(g, i))
             continue;
@@ -333,7 +333,7 @@ static int start(const struct training *g, pid_t *pid, struct err *err)
                        "between_lines", drill_is_between_lines(g->d, g->t)));
     const char *argv[13] = {"run",  spec,       "--dir",           g->run, "--resume", sites,
                             export, checkpoint, "coordinator=null"};
-    if (g->job.spec.own_loop) {
+    if (g->job.spec.mode != MODE_LANES) {
         argv[9] = "sync.between.wait=forever";
         /* a line of the metrics has the mean loss of so many steps */
         snprintf(more, sizeof more, "checkpoint.ram_every=%u", g->job.spec.ram_every);
@@ -364,7 +364,7 @@ static bool has_arrived(const struct training *g)
     const struct job_spec *s = &g->job.spec;
     char path[DRILL_PATH_BYTES];
     struct metric newest;
-    if (!s->own_loop)
+    if (s->mode == MODE_LANES)
         return metrics_newest(g->run, &newest) && newest.step >= g->t->goal_step;
     for (unsigned i = 0; i < s->site_count; i++)
         for (unsigned rank = 0; trains(g, i) && rank < s->sites[i].ranks; rank++) {
@@ -420,14 +420,14 @@ static int train(struct training *g, struct scratch *scratch, struct err *err)
     const struct job_spec *s = &g->job.spec;
     struct trial *t = g->t;
     TRY(load_spec(g, err));
-    if (s->torchrun)
+    if (s->mode == MODE_TORCHRUN)
         return err_set(
             err, ERR_USAGE,
             "the files of %s are valid, but a drill cannot end a program of `parallel: torchrun` "
             "after a few steps. To try the copy, start a run with --from and another worker.folder",
             t->source);
     t->extended = !s->worker.program && has_all_steps(g);
-    if (s->own_loop && !s->ram_every && s->between.mode != BETWEEN_LOCAL)
+    if (s->mode != MODE_LANES && !s->ram_every && s->between.mode != BETWEEN_LOCAL)
         g->seals = drill_follow_seals(g->d, t);
     TRY(place_as_new_job(g, err));
     t->inexact = why_inexact(g);

@@ -43,7 +43,8 @@ static int find_python(const struct job_spec *spec, const char *here, char out[P
 {
     struct job_worker script = spec->worker;
     char *found = NULL;
-    if (spec->torchrun || fnmatch("/*/python*([0-9.])", script.program, FNM_EXTMATCH) != 0) {
+    if (spec->mode == MODE_TORCHRUN ||
+        fnmatch("/*/python*([0-9.])", script.program, FNM_EXTMATCH) != 0) {
         script.program = "viaduct.py";
         TRY(job_worker_python(&script, &found, err));
     }
@@ -99,9 +100,10 @@ static int call_python(const struct rehearsal *r, const struct rehearsal_sites *
     TRY(worker_command(&program, &c, err));
     c.torchrun[0] = NULL; /* it is no rank */
     snprintf(path, sizeof path, "%s/orders.json", r->folder);
-    const char *const argv[] = {
-        "-m", r->job->spec.torchrun ? "viaduct.torchrun.rehearsal" : "viaduct.loop.rehearsal", path,
-        NULL};
+    const char *const argv[] = {"-m",
+                                r->job->spec.mode == MODE_TORCHRUN ? "viaduct.torchrun.rehearsal"
+                                                                   : "viaduct.loop.rehearsal",
+                                path, NULL};
     int rc = write_orders(r, sites, &c, orders, path, err);
     if (rc == 0)
         rc = launch_local(&(struct launch){.tell = {.library = c.tell.library},
@@ -150,7 +152,7 @@ static int run_leg(const struct rehearsal *r, struct rehearsal_sites sites, json
 
 static json_t *first_leg(const struct job_spec *spec, const struct rehearsal_sites *sites)
 {
-    if (!spec->torchrun)
+    if (spec->mode != MODE_TORCHRUN)
         return json_pack("{ss}", "leg", "restarts");
     /* Without both keys a kill would end the run, so one leg only looks for the program's save. */
     return spec->checkpoint_folder && spec->worker.resume_args
@@ -183,8 +185,9 @@ static int fail_undisturbed(const struct rehearsal *r, const json_t *answer, boo
     secrets_mask_text(&r->job->secrets, err->text); /* before the wrap cuts it further */
     return err_wrap(
         err, "%s%s",
-        r->job->spec.torchrun ? "the program fails even undisturbed, also under plain torchrun"
-                              : "the script fails even undisturbed",
+        r->job->spec.mode == MODE_TORCHRUN
+            ? "the program fails even undisturbed, also under plain torchrun"
+            : "the script fails even undisturbed",
         has_all_ranks ? "" : " (if it needs more ranks, add 'sites=[{name: a, ranks: N}]')");
 }
 

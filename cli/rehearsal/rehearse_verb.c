@@ -37,11 +37,12 @@ static int make_folder(struct rehearsal *r, struct err *err)
 static int rehearse(struct rehearsal *r, bool in_place, json_t **answer, struct err *err)
 {
     struct scratch scratch = {0};
-    if (in_place && r->job->spec.torchrun)
+    if (in_place && r->job->spec.mode == MODE_TORCHRUN)
         return err_set(err, ERR_USAGE,
                        "--in-place is not possible with `parallel: torchrun`, because each site "
                        "needs folders of its own. Remove it");
-    int rc = in_place || r->job->spec.torchrun ? 0 : scratch_open(&scratch, r->job, err);
+    int rc =
+        in_place || r->job->spec.mode == MODE_TORCHRUN ? 0 : scratch_open(&scratch, r->job, err);
     if (rc == 0)
         rc = make_folder(r, err);
     if (rc == 0)
@@ -76,7 +77,7 @@ static int conclude(const struct rehearsal *r, int rc, const json_t *answer, boo
 static int rehearse_job(struct job *job, const struct args *a, unsigned steps)
 {
     struct err err = ERR_INIT;
-    if (!job->spec.own_loop) {
+    if (job->spec.mode == MODE_LANES) {
         err_set(&err, ERR_USAGE, "%s",
                 job->spec.worker.program
                     ? "this command is for a script with its own loop, and the spec lacks "
@@ -98,7 +99,7 @@ static int rehearse_job(struct job *job, const struct args *a, unsigned steps)
     int code = conclude(&r, rc, answer, args_value(a, "--json") != NULL, &err);
     json_decref(answer);
     /* Such a spec cannot be rehearsed, whatever the search for the program's save has found. */
-    const bool lacks_key = job->spec.torchrun && !job->spec.worker.resume_args;
+    const bool lacks_key = job->spec.mode == MODE_TORCHRUN && !job->spec.worker.resume_args;
     return lacks_key && !interrupted ? err_exit_code(ERR_USAGE) : code;
 }
 

@@ -46,7 +46,7 @@ static void test_only_a_person_ends_that_wait(void **state)
 
 static void test_so_it_is_with_an_unchanged_program(void **state)
 {
-    config.torchrun = true;
+    config.mode = MODE_TORCHRUN;
     test_only_a_person_ends_that_wait(state);
 }
 

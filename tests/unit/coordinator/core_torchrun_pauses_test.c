@@ -10,7 +10,7 @@ static uint32_t launches[2];
 static int pause_setup(void **state)
 {
     int rc = own_setup(state);
-    config.torchrun = true;
+    config.mode = MODE_TORCHRUN;
     config.wait_ms = WAIT_FOREVER_MS;
     config.grace_ms = HOUR_MS;
     return rc;

@@ -5,7 +5,7 @@
 static int torchrun_setup(void **state)
 {
     int rc = own_setup(state);
-    config.torchrun = true;
+    config.mode = MODE_TORCHRUN;
     config.grace_ms = 5 * LEASE_MS;
     return rc;
 }

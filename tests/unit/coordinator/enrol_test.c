@@ -172,7 +172,7 @@ static void configuration_files_leave_the_rest_as_it_was(void **state)
 {
     struct room *r = *state;
     struct err e = ERR_INIT;
-    static struct job_spec spec = {.own_loop = true};
+    static struct job_spec spec = {.mode = MODE_SCRIPT};
     void *image;
     size_t size;
     char path[200];

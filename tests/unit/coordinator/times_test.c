@@ -25,7 +25,7 @@ static int begin(void **state)
     (void)state;
     memset(&book, 0, sizeof book);
     memset(&spec, 0, sizeof spec);
-    spec.own_loop = true;
+    spec.mode = MODE_SCRIPT;
     spec.site_count = 2;
     spec.sites[0].ranks = spec.sites[1].ranks = 1;
     step = notices = 0;
@@ -99,7 +99,7 @@ static void test_each_site_has_its_idle_share(void **state)
     (void)state;
     char json[TIME_SPLIT_BYTES];
     const struct report names = {
-        .torchrun = true, .site_count = 3, .site = {{"a", 1}, {"b", 1}, {"away", 1}}};
+        .mode = MODE_TORCHRUN, .site_count = 3, .site = {{"a", 1}, {"b", 1}, {"away", 1}}};
     train_unequal(4, (struct given){.compute = 1, .link = 3}, (struct given){3.5F, 0, 0, 0.5F});
     const struct time_split t = times_split(&book, &spec, false);
     assert_non_null(
@@ -141,7 +141,7 @@ static void test_good_runs_get_no_notice(void **state)
     train_rounds(20);
     assert_int_equal(notices, 0);
     begin(NULL);
-    spec.torchrun = true; /* its backward pass may hide this */
+    spec.mode = MODE_TORCHRUN; /* its backward pass may hide this */
     train(5000, (struct given){.compute = 1, .link = 2});
     assert_int_equal(notices, 0);
 }
@@ -174,7 +174,7 @@ static void test_the_notice_names_the_key(void **state)
     spec.between.growth = 16;
     train_rounds(30);
     expect_notice("sync.between.growth");
-    spec.torchrun = true;
+    spec.mode = MODE_TORCHRUN;
     train(1000, (struct given){.compute = 1, .link = 9});
     expect_notice("the link alone took 70 %");
     spec.site_count = 1;

@@ -152,7 +152,7 @@ static void load_resolved(const char *first, const char *second)
     load(&b, own, first, second);
     load(&a, b.resolved_yaml, NULL, NULL);
     assert_string_equal(a.resolved_yaml, b.resolved_yaml);
-    assert_true(a.spec.own_loop);
+    assert_true(a.spec.mode == MODE_SCRIPT);
     job_fini(&b);
 }
 

@@ -84,7 +84,7 @@ static void the_resolved_spec_reads_again(void **state)
         load(&a, bare, "checkpoint.folder=out", resumes[i]);
         load(&b, a.resolved_yaml, NULL, NULL);
         assert_string_equal(a.resolved_yaml, b.resolved_yaml);
-        assert_true(b.spec.torchrun && b.spec.own_loop);
+        assert_true(b.spec.mode == MODE_TORCHRUN);
         assert_string_equal(b.spec.worker.program, "sh");
         assert_string_equal(b.spec.checkpoint_folder, "out");
         assert_int_equal(b.spec.worker.resume_args != NULL, i > 0);
@@ -119,7 +119,7 @@ static void its_recovery_run_is_an_own_loop(void **state)
         job_make_recovery(&a, "../ckpt/{site}/step-00000009");
         load(&b, a.resolved_yaml, NULL, NULL);
         assert_string_equal(a.resolved_yaml, b.resolved_yaml);
-        assert_true(job_recovers_saved(&b.spec) && b.spec.own_loop && !b.spec.torchrun);
+        assert_true(job_recovers_saved(&b.spec) && b.spec.mode == MODE_SCRIPT);
         assert_int_equal(b.spec.between.mode, a.spec.between.mode);
         assert_int_equal(b.problems.count, 0);
         job_fini(&a);

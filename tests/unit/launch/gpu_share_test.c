@@ -127,7 +127,7 @@ static void test_an_own_loop_sees_the_gpus_in_the_order_of_its_ranks(void **stat
 {
     (void)state;
     struct node_gpus g = {.script = true,
-                          .own_loop = true,
+                          .mode = MODE_SCRIPT,
                           .list.count = 4,
                           .share = {.node_gpus = 4, .count = 4, .ranks = 2}};
     expect_variables(&g, "cuda:1", "CUDA_VISIBLE_DEVICES=0,2,1,3");

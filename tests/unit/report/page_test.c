@@ -164,8 +164,8 @@ static void put_run_with_secret(const char *secret)
     restarts_died(b, "worker a/3", 1, "exit code 1", 1);
     restarts_died(b, "ps a/1", 1, "killed", 1);
     assert_ok(report_write(
-        dir, &(struct report){.torchrun = true, .site_count = 2, .site = {{"a", 4}, {"b", 1}}}, b,
-        &e));
+        dir, &(struct report){.mode = MODE_TORCHRUN, .site_count = 2, .site = {{"a", 4}, {"b", 1}}},
+        b, &e));
     restarts_close(b);
     for (unsigned i = 0; i < 2; i++) {
         snprintf(path, sizeof path, "%s/%s", dir, i ? "log" : "state");
