@@ -10,9 +10,11 @@ L2 := data engine ckpt launch
 L3 := collectives slurm export plan backup
 FOLDERS := base $(L1) $(L2) $(L3) coordinator ps client worker agent run audit cli
 
-# Parts of their folder's library.
-SUBFOLDER_base := security
-SUBFOLDER_cli := batch rehearsal
+# These folders lie inside another one. All other subfolders are parts of their folder's library.
+NESTED := $(addprefix lib/,base device net optim report store) $(addprefix worker/,data engine model) \
+    ckpt/backup coordinator/plan jobs/launch run/agent run/audit
+path_of = $(or $(filter %/$1,$(NESTED)),$1)
+BUILT_APART := $(NESTED) lib/device/cuda worker/preload jobs/examples
 
 CLOSURE_base := base
 $(foreach f,$(L1),$(eval CLOSURE_$f := $f base))
@@ -59,42 +61,42 @@ ALL_CFLAGS := -std=c23 -D_GNU_SOURCE -I. -fPIC -ffp-contract=off -fvisibility=hi
 ifeq ($(ARCH),aarch64)
 # char has a sign, as on x86-64.
 ALL_CFLAGS += -fsigned-char
-OTHER_ARCH_SRC := $(wildcard engine/*_avx*.c)
+OTHER_ARCH_SRC := $(wildcard worker/engine/*_avx*.c)
 endif
 ALL_LDFLAGS := $(CFLAGS_$(MODE)) -Wl,--as-needed -rdynamic $(LDFLAGS)
 LIBS := $(PKG_LIBS) -lpthread -ldl -lm
-# These calls go through base/fresh_calls.c, so that none gets an old answer from the cache of NFS.
+# These calls go through lib/base/files/fresh_calls.c, so that none gets an old answer from the cache of NFS.
 FRESH_CALLS := open fopen access stat lstat __xstat __lxstat opendir scandir glob fts_open realpath __realpath_chk readlink \
     chdir mkdir rmdir unlink remove link rename json_load_file
 FRESH := $(FRESH_CALLS:%=-Wl,--wrap=%) -Wl,--undefined=__wrap_open
-# In the program, these go through base/console_calls.c, so that a name cannot forge a line of the output.
+# In the program, these go through lib/base/text/console_calls.c, so that a name cannot forge a line of the output.
 CONSOLE_CALLS := printf fprintf vprintf vfprintf __printf_chk __fprintf_chk __vprintf_chk __vfprintf_chk puts fputs
 CONSOLE := $(CONSOLE_CALLS:%=-Wl,--wrap=%) -Wl,--undefined=__wrap_printf
 
 # Kernels: one object per instruction set, chosen at run time. Fused multiply-add is wanted here: their bits may differ between sets, and are
-# tested against double references; weights change only in optim/optim.c, which rounds step by step.
-CFLAGS_FILE_engine/kernels_avx512 := -O3 -ffp-contract=fast -mavx512f -mavx512vl -mavx512dq -mavx512bw -mfma -mprefer-vector-width=512 -fno-math-errno
-CFLAGS_FILE_engine/kernels_avx2 := -O3 -ffp-contract=fast -mavx2 -mfma -fno-math-errno
-CFLAGS_FILE_engine/kernels_base := -O3 -ffp-contract=fast -fno-math-errno -Wno-psabi
+# tested against double references; weights change only in lib/optim/optim.c, which rounds step by step.
+CFLAGS_FILE_worker/engine/kernels_avx512 := -O3 -ffp-contract=fast -mavx512f -mavx512vl -mavx512dq -mavx512bw -mfma -mprefer-vector-width=512 -fno-math-errno
+CFLAGS_FILE_worker/engine/kernels_avx2 := -O3 -ffp-contract=fast -mavx2 -mfma -fno-math-errno
+CFLAGS_FILE_worker/engine/kernels_base := -O3 -ffp-contract=fast -fno-math-errno -Wno-psabi
 # Integer kernels, and the float layers of quantized models: no contraction, so that every set gives the same bits.
-CFLAGS_FILE_engine/int8_avx512 := -O3 -mavx512f -mavx512vl -mavx512bw -mavx512vnni -mprefer-vector-width=512 -fno-math-errno
-CFLAGS_FILE_engine/int8_avx2 := -O3 -mavx2 -fno-math-errno
-CFLAGS_FILE_engine/int8_plain := -O3 -fno-math-errno
-CFLAGS_FILE_engine/int8_float := -O3 -fno-math-errno -Wno-psabi
-CFLAGS_FILE_optim/optim := -O3 -fno-math-errno
+CFLAGS_FILE_worker/engine/int8_avx512 := -O3 -mavx512f -mavx512vl -mavx512bw -mavx512vnni -mprefer-vector-width=512 -fno-math-errno
+CFLAGS_FILE_worker/engine/int8_avx2 := -O3 -mavx2 -fno-math-errno
+CFLAGS_FILE_worker/engine/int8_plain := -O3 -fno-math-errno
+CFLAGS_FILE_worker/engine/int8_float := -O3 -fno-math-errno -Wno-psabi
+CFLAGS_FILE_lib/optim/optim := -O3 -fno-math-errno
 # Sums and the memory limit they are held against: plain loops that should not wait for anything but memory. Addition by addition, so the same bits.
-CFLAGS_FILE_base/lanes := -O3
+CFLAGS_FILE_lib/base/training/lanes := -O3
 CFLAGS_FILE_client/post_rows := -O3
 CFLAGS_FILE_ps/sums := -O3
-CFLAGS_FILE_base/encoding := -O3 -fno-math-errno
-CFLAGS_FILE_cli/bench_allreduce := -O3
+CFLAGS_FILE_lib/base/training/encoding := -O3 -fno-math-errno
+CFLAGS_FILE_cli/bench/bench_allreduce := -O3
 CFLAGS_FILE_tests/e2e/large_trainer := -O3
 
 # Plugins: only where their libraries are. Program and plugin carry a hash of the sources that both are made of, and refuse each other when it differs.
 OMPI := $(shell pkg-config --exists ompi-c 2>/dev/null && echo yes)
 PRELOAD := build/release/plugins/viaduct-preload.so
 PLUGINS := $(PRELOAD) $(if $(OMPI),$B/plugins/viaduct-mpi.so)
-COLL_SOURCES := $(sort $(wildcard collectives/*.[ch]) base/lanes.c base/lanes.h base/layout.c base/layout.h base/err.h device/device.h)
+COLL_SOURCES := $(sort $(wildcard collectives/*.[ch]) lib/base/training/lanes.c lib/base/training/lanes.h lib/base/training/layout.c lib/base/training/layout.h lib/base/err.h lib/device/device.h)
 CFLAGS_FILE_collectives/plugin := -include $B/build_id.h
 CFLAGS_FILE_collectives/mpi_plugin := -include $B/build_id.h $(if $(OMPI),$(shell pkg-config --cflags ompi-c))
 
@@ -104,17 +106,18 @@ CFLAGS_FILE_collectives/mpi_plugin := -include $B/build_id.h $(if $(OMPI),$(shel
 #: all            what plain `make` does: ./viaduct, libviaduct.so, plugins (MODE=asan or tsan: sanitizer builds below build/)
 all: viaduct $(PLUGINS) libviaduct.so
 
-include device/cuda/cuda.mk
+include lib/device/cuda/cuda.mk
 
 #: help           this list
 help:
-	@sed -n 's/^#: //p' Makefile device/cuda/cuda.mk tests/tests.mk tests/tiers.mk tests/fake/*.mk tests/sim/sim.mk packaging/packaging.mk
+	@sed -n 's/^#: //p' Makefile lib/device/cuda/cuda.mk tests/tests.mk tests/tiers.mk tests/fake/*.mk tests/sim/sim.mk packaging/packaging.mk
 
 # gold links the hundreds of unit tests in a quarter of the time.
 UNIT_LINKER := $(if $(filter yes,$(STRICT)),$(if $(wildcard /usr/bin/ld.gold),-fuse-ld=gold))
 
 define FOLDER_RULES
-SRC_$1 := $$(filter-out $$(wildcard $1/*_plugin.c) $$(OTHER_ARCH_SRC),$$(wildcard $1/*.c $$(SUBFOLDER_$1:%=$1/%/*.c)))
+SRC_$1 := $$(filter-out %_plugin.c $$(OTHER_ARCH_SRC),$$(wildcard $2/*.c) \
+    $$(filter-out $$(addsuffix /%,$$(filter $2/%,$$(BUILT_APART))),$$(wildcard $2/*/*.c)))
 OBJ_$1 := $$(SRC_$1:%.c=$$B/%.o)
 $$B/lib/$1.a: $$(OBJ_$1)
 	@mkdir -p $$(@D) && rm -f $$@ && ar rcsD $$@ $$^
@@ -125,7 +128,7 @@ $$(UNIT_$1): $$B/%: $$B/%.o $$(foreach f,$$(CLOSURE_$1),$$B/lib/$$f.a)
 unit-$1: $$(UNIT_$1)
 	@tests/run.sh $$(UNIT_$1)
 endef
-$(foreach f,$(FOLDERS),$(eval $(call FOLDER_RULES,$f)))
+$(foreach f,$(FOLDERS),$(eval $(call FOLDER_RULES,$f,$(call path_of,$f))))
 
 .PHONY: check-libraries
 check-libraries:
@@ -155,12 +158,12 @@ VIADUCT_COMMIT := $(if $(wildcard .git),$(shell git describe --always --dirty --
 endif
 export VIADUCT_COMMIT
 COMMIT_LINE := $(if $(VIADUCT_COMMIT),#define VIADUCT_COMMIT "$(VIADUCT_COMMIT)")
-CFLAGS_FILE_report/report := -include $B/commit.h
+CFLAGS_FILE_lib/report/report := -include $B/commit.h
 CFLAGS_FILE_export/card := -include $B/commit.h
 $B/commit.h: always
 	@mkdir -p $(@D)
 	@echo '$(COMMIT_LINE)' | cmp -s - $@ || echo '$(COMMIT_LINE)' >$@
-$B/report/report.o $B/export/card.o: $B/commit.h
+$B/lib/report/report.o $B/export/card.o: $B/commit.h
 
 $B/plugins/viaduct-mpi.so: $B/collectives/mpi_plugin.o $B/lib/collectives.a $B/lib/base.a
 	@echo "  LD $@"
@@ -170,9 +173,9 @@ $B/plugins/viaduct-mpi.so: $B/collectives/mpi_plugin.o $B/lib/collectives.a $B/l
 # Lazy binding would take kilobytes of a caller's stack. An older glibc in a container has dlsym in libdl.
 # musl lacks the functions of _FORTIFY_SOURCE. With -Wp, the -U also follows a packager's -Wp,-D.
 PRELOAD_LINK := $(CC) $(filter-out -fsanitize%,-std=c23 -D_GNU_SOURCE -I. -fPIC -fvisibility=hidden $(WARN) $(CFLAGS_release) \
-    $(CPPFLAGS) $(CFLAGS) $(LDFLAGS)) -shared -Wl,--as-needed,-z,now,-z,defs -include preload/old_glibc.h \
-    $(sort $(wildcard preload/*.c)) client/exit_code.c -Wl,--no-as-needed -l:libdl.so.2 -Wp,-U_FORTIFY_SOURCE
-$(PRELOAD): $(wildcard preload/*.[ch]) client/exit_code.c Makefile | $(NOT_READY)
+    $(CPPFLAGS) $(CFLAGS) $(LDFLAGS)) -shared -Wl,--as-needed,-z,now,-z,defs -include worker/preload/old_glibc.h \
+    $(sort $(wildcard worker/preload/*.c)) client/exit_code.c -Wl,--no-as-needed -l:libdl.so.2 -Wp,-U_FORTIFY_SOURCE
+$(PRELOAD): $(wildcard worker/preload/*.[ch]) client/exit_code.c Makefile | $(NOT_READY)
 	@echo "  LD $@"
 	@mkdir -p $(@D) && $(PRELOAD_LINK) -o $@.$(MODE) && mv $@.$(MODE) $@
 
@@ -192,7 +195,7 @@ $(LIBVIADUCT): $(foreach f,$(CLOSURE_client),$B/lib/$f.a)
 
 #: layers         each folder of C code, then the folders that it may use
 layers:
-	@printf '%s\n' $(foreach f,$(FOLDERS),'$f: $(filter-out $f,$(CLOSURE_$f))') 'preload: '
+	@printf '%s\n' $(foreach f,$(FOLDERS),'$(call path_of,$f): $(foreach g,$(filter-out $f,$(CLOSURE_$f)),$(call path_of,$g))') 'worker/preload: '
 .PHONY: layers
 
 #: format         lays out every C file as .clang-format says (clang-format 22)

@@ -3,7 +3,7 @@
 Nothing here has run on a GPU. The real code runs on the simulated GPU of the tests, with tensors
 that have no storage. This file prices its counts. Run it on a quiet machine, with the Python of
 build/venv-oracle. The step of an unchanged program comes from `viaduct plan`, so copy new costs
-into plan/world.c.
+into coordinator/plan/torchrun.c.
 """
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ def added_s(parts: Mapping[str, Counts], settings: Settings, alone_s: float,
 
 
 class Costs(NamedTuple):
-    """Holds what an unchanged program pays on any link. plan/world.c has the last ones."""
+    """Holds what an unchanged program pays on any link. plan/torchrun.c has the last ones."""
 
     link_bytes: float   # of an exchange, each way
     step_s: float       # holds up the program in each step
@@ -173,7 +173,7 @@ def print_program(case: str, model: str, costs: Costs, gpus: int) -> None:
                  if case == "sync" else f"{step_s / alone_s:.3f} times alone")
         print(f"{case} {model}, {8 * rate / 1e9:g} Gbit/s: an estimated {step_s:.3f} s, {ratio}; "
               f"the slowest stage is {slowest}")
-    print("    counted now, for plan/world.c:",
+    print("    counted now, for coordinator/plan/torchrun.c:",
           ", ".join(f"{name} {each:.3g}" for name, each in costs._asdict().items()))
 
 

@@ -28,7 +28,7 @@ WARMUP, CLIP, DECAY = 60, 1.0, 0.1
 BETA1, BETA2, EPS = 0.9, 0.95, 1e-8
 SMALLEST = 1e-16            # of second moments: their logarithm travels
 LEAST = (1 - BETA2) * (1 - BETA1 ** 2 / BETA2) / (1 - BETA1) ** 2   # least_square() of local.py
-CODECS = {"int8": (128, 127), "int4": (64, 7)}  # base/encoding.h: values per scale, largest integer
+CODECS = {"int8": (128, 127), "int4": (64, 7)}  # encoding.h: values per scale, largest integer
 BYTES = {"none": 4, "int8": 1 + 2 / 128, "int4": 1 / 2 + 2 / 64, "int2": 1 / 4 + 2 / 64,
          "int1": 1 / 8 + 2 / 64,
          "factored": 0}     # per value; the means are few

@@ -51,7 +51,7 @@ CHANGES: dict[str, Json] = {
     "half the rate, momentum 0.9": {**SLOW_LINK, "outer": {"lr": 0.5, "momentum": 0.9},
                                     "rate_share": 0.5},
     "plain mean": {**SLOW_LINK, "outer": {"lr": 1, "momentum": 0}}}
-PROPOSALS: dict[str, Json] = {      # those of plan/losses.c, besides AUTO
+PROPOSALS: dict[str, Json] = {      # those of coordinator/plan/losses.c, besides AUTO
     "auto, rounds of 100": {**AUTO, "every": 100, "overlap": 50},
     "auto, rounds of 200": {**AUTO, "every": 200, "overlap": 100},
     "top-k, rounds of 100": {**SLOW_LINK, "every": 100, "overlap": 50, "codec": "top-k"}}

@@ -5,13 +5,13 @@
 #define VIADUCT_CKPT_CKPT_H
 
 #include <stdint.h>
-#include "base/arena.h"
-#include "base/checksum.h"
-#include "base/security/crypt.h"
-#include "base/err.h"
-#include "base/fs.h"
-#include "base/layout.h"
-#include "base/pace.h"
+#include "lib/base/arena.h"
+#include "lib/base/checksum.h"
+#include "lib/base/security/crypt.h"
+#include "lib/base/err.h"
+#include "lib/base/files/fs.h"
+#include "lib/base/training/layout.h"
+#include "lib/base/training/pace.h"
 #include "ckpt/core.h"
 
 #define CKPT_PARTS_MAX 64

@@ -7,7 +7,7 @@
 
 #include <stdint.h>
 
-#include "base/err.h"
+#include "lib/base/err.h"
 
 /* ---- core_folders.c: ROOT/<site>/step-NNNNNNNN/ ---- */
 struct ckpt_found {

@@ -4,7 +4,7 @@
 #include <sched.h>
 #include <signal.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 
 #define THREADS_MAX 8U
 #define BYTES_PER_THREAD ((uint64_t)1 << 30)

@@ -2,8 +2,8 @@
 #ifndef VIADUCT_CKPT_EACH_H
 #define VIADUCT_CKPT_EACH_H
 
-#include "base/err.h"
-#include "base/fs.h"
+#include "lib/base/err.h"
+#include "lib/base/files/fs.h"
 
 /* 1 for little work, and for any file system but the real one. */
 unsigned ckpt_threads_for(const struct fs *fs, uint64_t size_bytes);

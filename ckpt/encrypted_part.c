@@ -9,7 +9,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "ckpt/h5.h"
 
 #define COLUMNS (1 + CKPT_SLOTS_MAX)

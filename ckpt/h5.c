@@ -9,7 +9,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "ckpt/files.h"
 
 #define CORE_INCREMENT ((size_t)1 << 20)

@@ -9,8 +9,8 @@
 #include <sys/statvfs.h>
 #include <unistd.h>
 
-#include "base/base.h"
-#include "base/size_text.h"
+#include "lib/base/base.h"
+#include "lib/base/text/size_text.h"
 #include "ckpt/files.h"
 
 #define HIDDEN ".incoming-"

@@ -12,8 +12,8 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/base.h"
-#include "base/log.h"
+#include "lib/base/base.h"
+#include "lib/base/log.h"
 #include "ckpt/files.h"
 
 struct text {

@@ -4,7 +4,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "ckpt/ckpt.h"
 
 #define PART_ELEMS ((uint64_t)1 << 28) /* as in own.c */

@@ -5,7 +5,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "ckpt/each.h"
 #include "ckpt/files.h"
 #include "ckpt/stream.h"

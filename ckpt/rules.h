@@ -1,8 +1,8 @@
-/* Rules of publishing, loading and pruning; see base/rule.h. */
+/* Rules of publishing, loading and pruning; see lib/base/rule.h. */
 #ifndef VIADUCT_CKPT_RULES_H
 #define VIADUCT_CKPT_RULES_H
 
-#include "base/rule.h"
+#include "lib/base/rule.h"
 
 #define RULE_PUBOK RULE(PUBOK)         /* a site says yes only when its manifest is in place */
 #define RULE_PUBROOM RULE(PUBROOM)     /* a void or damaged manifest makes room */

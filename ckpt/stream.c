@@ -6,7 +6,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 
 #define HELD_BYTES ((size_t)64 << 10)
 #define READ_BYTES ((size_t)1 << 20)

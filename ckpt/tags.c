@@ -7,7 +7,7 @@
 #include <string.h>
 #include <unistd.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "ckpt/files.h"
 
 static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;

@@ -2,7 +2,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "ckpt/ckpt.h"
 
 #define ADVICE "; a run with --from needs the model of that checkpoint"

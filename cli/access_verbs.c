@@ -3,9 +3,9 @@
 #include <string.h>
 #include <unistd.h>
 
-#include "base/console.h"
-#include "base/security/audit.h"
-#include "base/base.h"
+#include "lib/base/text/console.h"
+#include "lib/base/security/audit.h"
+#include "lib/base/base.h"
 #include "cli/cli.h"
 #include "coordinator/coordinator.h"
 

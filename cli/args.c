@@ -4,10 +4,10 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/base.h"
-#include "base/console.h"
+#include "lib/base/base.h"
+#include "lib/base/text/console.h"
 #include "cli/cli.h"
-#include "store/store.h"
+#include "lib/store/store.h"
 
 static bool is_override(const char *text)
 {

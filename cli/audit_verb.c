@@ -2,8 +2,8 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "audit/audit.h"
-#include "base/base.h"
+#include "run/audit/audit.h"
+#include "lib/base/base.h"
 #include "cli/cli.h"
 
 static int write_page(const struct audit *audit, const char *path, struct err *err)

@@ -6,10 +6,10 @@
 #include <string.h>
 #include <sys/stat.h>
 
-#include "base/security/audit.h"
-#include "base/base.h"
-#include "base/trees.h"
-#include "launch/launch.h"
+#include "lib/base/security/audit.h"
+#include "lib/base/base.h"
+#include "lib/base/files/trees.h"
+#include "jobs/launch/launch.h"
 
 #define WEIGHT_MAX 1e15
 #define OUT_BYTES_MAX 400 /* a run directory, with room for the temporary name */

@@ -7,10 +7,10 @@
 #include <string.h>
 #include <unistd.h>
 
-#include "base/security/audit.h"
-#include "base/base.h"
+#include "lib/base/security/audit.h"
+#include "lib/base/base.h"
 #include "cli/ckpt_merge.h"
-#include "report/report.h"
+#include "lib/report/report.h"
 
 static bool wants_json(const struct args *a)
 {

@@ -2,7 +2,7 @@
 #ifndef VIADUCT_CLI_CKPT_STORE_H
 #define VIADUCT_CLI_CKPT_STORE_H
 
-#include "backup/backup.h"
+#include "ckpt/backup/backup.h"
 #include "cli/cli.h"
 
 /* Whether cli_ckpt_store handles this command line. */

@@ -7,10 +7,10 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
-#include "base/base.h"
-#include "base/security/audit.h"
-#include "base/security/crypt.h"
-#include "base/size_text.h"
+#include "lib/base/base.h"
+#include "lib/base/security/audit.h"
+#include "lib/base/security/crypt.h"
+#include "lib/base/text/size_text.h"
 #include "ckpt/ckpt.h"
 #include "cli/ckpt_store.h"
 #include "export/export.h"

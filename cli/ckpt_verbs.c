@@ -5,8 +5,8 @@
 #include <string.h>
 #include <sys/stat.h>
 
-#include "base/security/audit.h"
-#include "base/base.h"
+#include "lib/base/security/audit.h"
+#include "lib/base/base.h"
 #include "ckpt/ckpt.h"
 #include "cli/ckpt_merge.h"
 #include "cli/ckpt_store.h"
@@ -14,7 +14,7 @@
 #include "cli/cli.h"
 #include "cli/rehearsal/drill.h"
 #include "export/export.h"
-#include "report/report.h"
+#include "lib/report/report.h"
 
 #define LIST_MAX 4096
 

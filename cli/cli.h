@@ -5,7 +5,7 @@
 
 #include <stdint.h>
 #include <stdio.h>
-#include "base/err.h"
+#include "lib/base/err.h"
 #include "jobs/jobs.h"
 #include "run/run.h"
 

@@ -9,7 +9,7 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "cli/cli.h"
 
 /* The word that is being typed: `before` stands in front of each candidate (of --dir=ru it is

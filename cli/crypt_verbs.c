@@ -6,13 +6,13 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
-#include "base/security/audit.h"
-#include "base/base.h"
-#include "base/security/crypt.h"
-#include "base/trees.h"
+#include "lib/base/security/audit.h"
+#include "lib/base/base.h"
+#include "lib/base/security/crypt.h"
+#include "lib/base/files/trees.h"
 #include "cli/cli.h"
 #include "cli/rekey_copies.h"
-#include "launch/launch.h"
+#include "jobs/launch/launch.h"
 #include "run/run.h"
 
 /* The folder gets its name when it is whole. */

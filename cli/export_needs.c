@@ -4,8 +4,8 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/base.h"
-#include "launch/launch.h"
+#include "lib/base/base.h"
+#include "jobs/launch/launch.h"
 
 #define ANSWER_MS 20000 /* a Python on a network file system starts slowly */
 

@@ -3,7 +3,7 @@
 #include <stdio.h>
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "cli/help.h"
 
 #define COLUMNS 79

@@ -2,8 +2,8 @@
 #include <ctype.h>
 #include <string.h>
 
-#include "base/base.h"
-#include "base/notice_kinds.h"
+#include "lib/base/base.h"
+#include "lib/base/notice_kinds.h"
 #include "cli/help.h"
 
 /* Outside of `code`, these characters would be markup. */
@@ -99,7 +99,7 @@ void help_print_markdown(FILE *out)
 }
 
 static const char notices_introduction[] =
-    "# Notices\n\n<!-- made by `make reference`, from base/notice_kinds.c -->\n\n"
+    "# Notices\n\n<!-- made by `make reference`, from lib/base/notice_kinds.c -->\n\n"
     "A **notice** reports something that concerns your result, its safety or its speed. Its text "
     "on the terminal and in `RUN/report.html` has the details and any remedy.\n"
     "This page lists the notices by their **kind**, which `RUN/report.json` has under `notices`, "

@@ -3,7 +3,7 @@
 #include <stdio.h>
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "cli/cli.h"
 
 static void warn(const struct args *a, const char *what, size_t length, const char *why)

@@ -7,11 +7,11 @@
 #include <sys/resource.h>
 #include <unistd.h>
 
-#include "base/console.h"
-#include "base/err.h"
-#include "base/process.h"
+#include "lib/base/text/console.h"
+#include "lib/base/err.h"
+#include "lib/base/process.h"
 #include "cli/cli.h"
-#include "launch/launch.h"
+#include "jobs/launch/launch.h"
 
 /* What was printed has arrived, unless the reader of a pipe had enough. */
 static int after_print(const char *name, int code)

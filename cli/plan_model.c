@@ -6,7 +6,7 @@
 #include <string.h>
 #include <unistd.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "export/export.h"
 
 #define ADAM_STATE_BYTES 12 /* fp32 weights and two moments */

@@ -4,7 +4,7 @@
 
 #include "cli/cli.h"
 #include "jobs/jobs.h"
-#include "plan/plan.h"
+#include "coordinator/plan/plan.h"
 
 /* Without --model, out->parameters is 0. */
 int plan_model_read(const struct args *a, const struct job_spec *spec, struct plan_shapes *out,

@@ -4,12 +4,12 @@
 #include <stdio.h>
 #include <stdlib.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "cli/cli.h"
 #include "cli/plan_model.h"
-#include "launch/launch.h"
+#include "jobs/launch/launch.h"
 #include "cli/script_probe.h"
-#include "plan/plan.h"
+#include "coordinator/plan/plan.h"
 #include "cli/json_fields.h"
 #include "run/run.h"
 

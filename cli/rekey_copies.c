@@ -5,12 +5,12 @@
 #include <string.h>
 #include <unistd.h>
 
-#include "backup/backup.h"
-#include "base/base.h"
-#include "base/home.h"
+#include "ckpt/backup/backup.h"
+#include "lib/base/base.h"
+#include "lib/base/rundir/home.h"
 #include "cli/json_fields.h"
 #include "export/export.h"
-#include "report/report.h"
+#include "lib/report/report.h"
 #include "run/run.h"
 
 struct search {

@@ -2,7 +2,7 @@
 #ifndef VIADUCT_CLI_REKEY_COPIES_H
 #define VIADUCT_CLI_REKEY_COPIES_H
 
-#include "base/security/crypt.h"
+#include "lib/base/security/crypt.h"
 
 struct rekey_copies {
     struct crypt_keys new_key, all_keys; /* both begin with the new one */

@@ -15,9 +15,9 @@
 #include <sys/socket.h>
 #include <unistd.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "cli/cli.h"
-#include "net/net.h"
+#include "lib/net/net.h"
 #include "run/run.h"
 #include "slurm/slurm.h"
 #include "coordinator/coordinator.h"

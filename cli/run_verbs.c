@@ -2,8 +2,8 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/base.h"
-#include "base/output.h"
+#include "lib/base/base.h"
+#include "lib/base/output.h"
 #include "cli/cli.h"
 #include "run/run.h"
 

@@ -11,9 +11,9 @@
 #include <time.h>
 #include <unistd.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "jobs/jobs.h"
-#include "launch/launch.h"
+#include "jobs/launch/launch.h"
 
 /* torch takes up to a minute to import on a busy machine */
 #define START_S 600       /* as the coordinator's default for a script */

@@ -4,7 +4,7 @@
 #ifndef VIADUCT_CLI_SCRIPT_PROBE_H
 #define VIADUCT_CLI_SCRIPT_PROBE_H
 
-#include "plan/plan.h"
+#include "coordinator/plan/plan.h"
 
 struct script_probe {
     struct plan_script told;

@@ -8,9 +8,9 @@
 #include <sys/file.h>
 #include <unistd.h>
 
-#include "base/base.h"
-#include "base/console.h"
-#include "base/output.h"
+#include "lib/base/base.h"
+#include "lib/base/text/console.h"
+#include "lib/base/output.h"
 #include "cli/cli.h"
 #include "run/run.h"
 #include "slurm/slurm.h"

@@ -4,13 +4,13 @@
 #include <string.h>
 #include <unistd.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "cli/cli.h"
 #include "cli/export_needs.h"
-#include "cli/recipe.h"
+#include "cli/init/recipe.h"
 #include "export/export.h"
-#include "launch/launch.h"
-#include "net/net.h"
+#include "jobs/launch/launch.h"
+#include "lib/net/net.h"
 
 static bool may_request_gpus(const struct job_slurm *s)
 {

@@ -1,7 +1,7 @@
 /* The second level of the table of verbs: `ckpt verify`, `models promote`, ... */
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "cli/verbs.h"
 
 #define STORE_EXITS "5 a key or a store's credentials are wrong|75 the store is unreachable"

@@ -2,10 +2,10 @@
  * man page are made of it. */
 #include <string.h>
 
-#include "agent/agent.h"
-#include "backup/backup.h"
-#include "base/base.h"
-#include "cli/clean.h"
+#include "run/agent/agent.h"
+#include "ckpt/backup/backup.h"
+#include "lib/base/base.h"
+#include "cli/clean/clean.h"
 #include "cli/verbs.h"
 #include "coordinator/coordinator.h"
 #include "ps/ps.h"

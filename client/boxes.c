@@ -1,5 +1,5 @@
 /* The boxes are address space only: a page takes memory when it is first written. */
-#include "base/cold.h"
+#include "lib/base/training/cold.h"
 #include "client/boxes.h"
 
 #include <errno.h>
@@ -7,7 +7,7 @@
 #include <string.h>
 #include <sys/mman.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 
 struct boxes {
     const struct layout *layout;

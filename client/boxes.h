@@ -1,11 +1,11 @@
 /* Outbox and inbox of an own-loop rank: the memory of its own tensors, how much of each block is
- * used, and the sparse payloads (base/sparse.h) made from them and stored into them. No lock and no
+ * used, and the sparse payloads (sparse.h) made from them and stored into them. No lock and no
  * link inside. Blocks are counted in the layout. */
 #ifndef VIADUCT_CLIENT_BOXES_H
 #define VIADUCT_CLIENT_BOXES_H
 
-#include "base/sparse.h"
-#include "net/net.h"
+#include "lib/base/training/sparse.h"
+#include "lib/net/net.h"
 
 #define PARCEL_BLOCKS_MAX 256 /* present ones */
 #define PARCEL_ELEMS_MAX ((size_t)4 * BLOCK_ELEMS)

@@ -6,7 +6,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/rundir.h"
+#include "lib/base/rundir/rundir.h"
 #include "ckpt/ckpt.h"
 
 #define SPEC_BYTES_MAX ((size_t)16 << 20)

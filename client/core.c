@@ -4,7 +4,7 @@
 
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "client/core_private.h"
 #include "client/rules.h"
 

@@ -6,9 +6,9 @@
 #define VIADUCT_CLIENT_CORE_H
 
 #include <stdint.h>
-#include "base/moves.h"
+#include "lib/base/moves.h"
 #include "client/offers.h"
-#include "net/msg.h"
+#include "lib/net/msg.h"
 
 enum rank_phase {
     RANK_OUT, /* no gang is open */

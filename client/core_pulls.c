@@ -1,7 +1,7 @@
 /* Which blocks a rank holds, and how it asks for the others. */
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "client/core_private.h"
 #include "client/rules.h"
 

@@ -1,6 +1,6 @@
 #include "client/credentials.h"
 
-#include "base/security/credentials.h"
+#include "lib/base/security/credentials.h"
 
 bool viaduct_is_credential(const char *name, const char *text)
 {

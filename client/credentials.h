@@ -1,4 +1,4 @@
-/* base/security/credentials.h for python/viaduct/machines/selection.py, which is of the same
+/* lib/base/security/credentials.h for python/viaduct/machines/selection.py, which is of the same
  * version. No part of the public interface. */
 #ifndef VIADUCT_CLIENT_CREDENTIALS_H
 #define VIADUCT_CLIENT_CREDENTIALS_H

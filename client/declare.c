@@ -5,18 +5,18 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/base.h"
-#include "base/pace.h"
-#include "base/utf8.h"
+#include "lib/base/base.h"
+#include "lib/base/training/pace.h"
+#include "lib/base/text/utf8.h"
 #include "client/declare.h"
 #include "collectives/collectives.h"
 
 /* The header's numbers are the protocol's. */
 static_assert((int)VIADUCT_BOOL == (int)TENSOR_BOOL && (int)VIADUCT_FP16 == (int)TENSOR_FP16 &&
                   (int)VIADUCT_BF16 == (int)TENSOR_BF16 && (int)VIADUCT_UINT8 == (int)TENSOR_UINT8,
-              "the types of client/viaduct.h are those of base/layout.h");
+              "the types of client/viaduct.h are those of lib/base/training/layout.h");
 static_assert((int)VIADUCT_ADAMW == (int)DECLARED_ADAMW && (int)VIADUCT_SGD == (int)DECLARED_SGD,
-              "the optimizers of client/viaduct.h are those of base/declaration.h");
+              "the optimizers of client/viaduct.h are those of lib/base/training/declaration.h");
 
 /* The first version 1 ended here. Every field behind it may be missing, and is zero then. */
 #define CONFIG_BYTES_MIN offsetof(struct viaduct_config, optimizer)

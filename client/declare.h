@@ -2,7 +2,7 @@
 #ifndef VIADUCT_CLIENT_DECLARE_H
 #define VIADUCT_CLIENT_DECLARE_H
 
-#include "base/declaration.h"
+#include "lib/base/training/declaration.h"
 #include "client/viaduct.h"
 
 struct tensor_part;

@@ -2,7 +2,7 @@
 
 #include <stdio.h>
 
-#include "base/security/crypt.h"
+#include "lib/base/security/crypt.h"
 
 static int answer(int rc, const struct err *err, struct viaduct_error *error)
 {

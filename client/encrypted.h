@@ -1,4 +1,4 @@
-/* base/security/crypt.h for python/viaduct/common/native/encrypted.py, which is of the same
+/* lib/base/security/crypt.h for python/viaduct/common/native/encrypted.py, which is of the same
  * version. No part of the public interface. The path of a file decides which keys count. */
 #ifndef VIADUCT_CLIENT_ENCRYPTED_H
 #define VIADUCT_CLIENT_ENCRYPTED_H

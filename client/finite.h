@@ -1,9 +1,9 @@
-/* Exports base/finite.h for python/viaduct/common/native/finite.py, which is of the same version.
+/* Exports finite.h for python/viaduct/common/native/finite.py, which is of the same version.
  * No part of the public interface. */
 #ifndef VIADUCT_CLIENT_FINITE_H
 #define VIADUCT_CLIENT_FINITE_H
 
-#include "base/finite.h"
+#include "lib/base/training/finite.h"
 #include "client/viaduct.h"
 
 VIADUCT_API const char *viaduct_finite_parameter(void);

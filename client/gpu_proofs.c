@@ -2,7 +2,7 @@
 
 #include <string.h>
 
-#include "launch/launch.h"
+#include "jobs/launch/launch.h"
 
 /* A difference or a lack of memory leaves the GPU usable for a simpler path. */
 static bool is_verdict(int rc)

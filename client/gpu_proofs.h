@@ -3,7 +3,7 @@
 #define VIADUCT_CLIENT_GPU_PROOFS_H
 
 #include "client/membership.h"
-#include "device/device.h"
+#include "lib/device/device.h"
 
 /* Counts this start (device/trust.h), opens the device and tests it. sums: they may run on the GPU,
  * so the kernels are tested too. `why` gets a reason against such sums; the library can still copy.

@@ -6,8 +6,8 @@
 #include <string.h>
 
 #include "client/gpu_proofs.h"
-#include "launch/launch.h"
-#include "base/patience.h"
+#include "jobs/launch/launch.h"
+#include "lib/base/patience.h"
 
 struct group {
     struct group_config config; /* without its texts */

@@ -1,6 +1,6 @@
 /* How a training program becomes a rank of a run, and leaves it. */
 #include "client/client.h"
-#include "launch/launch.h"
+#include "jobs/launch/launch.h"
 
 #include <stdio.h>
 #include <stdlib.h>

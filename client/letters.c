@@ -6,10 +6,10 @@
 #include <string.h>
 #include <time.h>
 
-#include "base/security/secrets.h"
-#include "base/utf8.h"
+#include "lib/base/security/secrets.h"
+#include "lib/base/text/utf8.h"
 #include "client/membership_private.h"
-#include "launch/launch.h"
+#include "jobs/launch/launch.h"
 
 /* More of them wait only when there is no link to the coordinator. Then the oldest give way. */
 #define VALUES_WAITING_MAX 4096

@@ -6,7 +6,7 @@
 
 #include "client/declare.h"
 #include "client/link_private.h"
-#include "launch/launch.h"
+#include "jobs/launch/launch.h"
 
 /* For early sums a server adds twice. A smaller contribution gains too little by them. */
 #define EARLY_ELEMS_MIN ((uint64_t)4 << 20)

@@ -100,7 +100,7 @@ VIADUCT_API void viaduct_link_fail(struct viaduct_link *l, int code, const char 
 /* For a seal, which is seldom read: the copy leaves the caches to the script. */
 VIADUCT_API void viaduct_link_copy(void *to, const void *from, uint64_t bytes);
 
-/* topk_shape_of, topk_encode and topk_add of base/topk.h */
+/* topk_shape_of, topk_encode and topk_add of lib/base/training/topk.h */
 VIADUCT_API uint64_t viaduct_link_code_words(uint64_t elems, double density);
 VIADUCT_API void viaduct_link_encode(float *values, uint64_t elems, double density, uint32_t *code);
 VIADUCT_API const char *viaduct_link_decode(float *total, uint64_t elems, double density,

@@ -1,6 +1,6 @@
 #include "client/link_encoding.h"
 
-#include "base/encoding.h"
+#include "lib/base/training/encoding.h"
 
 uint64_t viaduct_link_encoding_bytes(uint32_t encoding, uint64_t elems)
 {

@@ -1,4 +1,4 @@
-/* The codecs int8 and int4 of base/encoding.h, for python/viaduct/torchrun/gradients/codec.py.
+/* The codecs int8 and int4 of training/encoding.h, for python/viaduct/torchrun/gradients/codec.py.
  * `encoding` is an enum encoding. */
 #ifndef VIADUCT_CLIENT_LINK_ENCODING_H
 #define VIADUCT_CLIENT_LINK_ENCODING_H

@@ -1,5 +1,5 @@
 /* The codec top-k, for the ranks of an own loop. */
-#include "base/topk.h"
+#include "lib/base/training/topk.h"
 #include "client/link.h"
 
 uint64_t viaduct_link_code_words(uint64_t elems, double density)

@@ -2,7 +2,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/checksum.h"
+#include "lib/base/checksum.h"
 #include "client/mailbox.h"
 
 unsigned mailbox_bucket(const struct mail_key *key)

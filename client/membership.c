@@ -3,7 +3,7 @@
 #include <time.h>
 #include <unistd.h>
 
-#include "base/patience.h"
+#include "lib/base/patience.h"
 #include "client/membership_private.h"
 
 #define TICK_MS 50

@@ -6,10 +6,10 @@
 #ifndef VIADUCT_CLIENT_MEMBERSHIP_H
 #define VIADUCT_CLIENT_MEMBERSHIP_H
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "client/core.h"
 #include "client/viaduct.h"
-#include "net/net.h"
+#include "lib/net/net.h"
 #include "ps/ps.h"
 
 struct membership;

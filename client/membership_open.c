@@ -4,7 +4,7 @@
 #include <time.h>
 
 #include "client/membership_private.h"
-#include "launch/launch.h"
+#include "jobs/launch/launch.h"
 
 int client_error(struct viaduct_error *out, const struct err *err)
 {

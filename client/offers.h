@@ -9,7 +9,7 @@
 #define VIADUCT_CLIENT_OFFERS_H
 
 #include <stdint.h>
-#include "net/msg.h"
+#include "lib/net/msg.h"
 
 /* Do the ranks of this site make the first weights of a shard? One site does, if possible that of
  * the primary: `init` may give other bits on another CPU. The other copies get them from the

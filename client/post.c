@@ -5,7 +5,7 @@
 #include <time.h>
 #include <unistd.h>
 
-#include "base/cold.h"
+#include "lib/base/training/cold.h"
 #include "client/membership.h"
 #include "client/post_private.h"
 

@@ -3,7 +3,7 @@
  *
  * A line is the stream to one server for one urgency; the caller chooses among them. Any thread may
  * call. Calls wait for `wait_ms` at most, so that Python's signal handlers get their turn.
- * The caller has checked ranks, lines, and sizes against net/mail.h.
+ * The caller has checked ranks, lines, and sizes against lib/net/mail.h.
  *
  * - Small messages have their own connections and threads. The sum of a loss does not wait behind
  *   the gradients.

@@ -3,9 +3,9 @@
 #include <stdio.h>
 #include <stdlib.h>
 
-#include "base/base.h"
-#include "base/patience.h"
-#include "base/routes.h"
+#include "lib/base/base.h"
+#include "lib/base/patience.h"
+#include "lib/base/rundir/routes.h"
 #include "client/post_private.h"
 
 #define FULL_BYTES ((size_t)64 << 10)

@@ -7,8 +7,8 @@
 #include <stdio.h>
 #include <string.h>
 
-#include "base/base.h"
-#include "base/cold.h"
+#include "lib/base/base.h"
+#include "lib/base/training/cold.h"
 #include "client/post_private.h"
 
 /* Two sites add in opposite orders. That would show only in the bits of a NaN. */

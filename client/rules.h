@@ -1,8 +1,8 @@
-/* Rules of the round protocol that a rank enforces; see base/rule.h. */
+/* Rules of the round protocol that a rank enforces; see lib/base/rule.h. */
 #ifndef VIADUCT_CLIENT_RULES_H
 #define VIADUCT_CLIENT_RULES_H
 
-#include "base/rule.h"
+#include "lib/base/rule.h"
 
 #define RULE_EPPULL RULE(EPPULL)   /* answers of another view are dropped */
 #define RULE_GENPULL RULE(GENPULL) /* answers of another generation are dropped */

@@ -7,7 +7,7 @@
 #include "client/client.h"
 
 static_assert(sizeof(struct viaduct_settings) == sizeof(struct group_settings),
-              "the settings of client/viaduct.h are those of base/declaration.h");
+              "the settings of client/viaduct.h are those of lib/base/training/declaration.h");
 
 bool settings_own(const struct viaduct *v)
 {

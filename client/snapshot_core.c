@@ -1,6 +1,6 @@
 #include "client/snapshot_core.h"
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "client/rules.h"
 
 /* Without checkpoint.ram_every, snapshots take 1 % of the time. A restart itself takes about a

@@ -2,7 +2,7 @@
 
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "collectives/transport.h"
 
 int coll_wait_copy(struct coll *gang, struct handle copy, uint64_t timeout_ms, struct err *err)

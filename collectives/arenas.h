@@ -7,8 +7,8 @@
 
 #include <pthread.h>
 
-#include "base/lanes.h"
-#include "device/device.h"
+#include "lib/base/training/lanes.h"
+#include "lib/device/device.h"
 
 #define COPY_TIMEOUT_MS device_patience_ms(60000) /* of one copy into or out of a device */
 

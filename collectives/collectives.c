@@ -4,7 +4,7 @@
 #include <stdio.h>
 #include <string.h>
 
-#include "base/arena.h"
+#include "lib/base/arena.h"
 #include "collectives/gpu.h"
 #include "collectives/split.h"
 

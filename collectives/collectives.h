@@ -1,7 +1,7 @@
 /* collectives: the ranks of one gang combine their lanes. Transports: "shm", own shared memory on
  * one host; "tcp", shared memory on each host and TLS links between hosts; "mpi", a plugin; and
  * "nccl", between GPUs. Unless `any_order` is set, no library adds floats: every rank sums its own
- * blocks over all lanes, in tree order (base/lanes.h).
+ * blocks over all lanes, in tree order (lib/base/training/lanes.h).
  *
  * A gang owns a contiguous lane range; rank r of R owns part r of it (coll_rank_lanes). Of the flat
  * arena, rank r owns the blocks with layout_shards(layout, R) == r, a contiguous run. A round is:
@@ -14,10 +14,10 @@
 #define VIADUCT_COLLECTIVES_COLLECTIVES_H
 
 #include <stdint.h>
-#include "base/err.h"
-#include "base/lanes.h"
-#include "base/layout.h"
-#include "device/device.h"
+#include "lib/base/err.h"
+#include "lib/base/training/lanes.h"
+#include "lib/base/training/layout.h"
+#include "lib/device/device.h"
 
 struct coll;
 struct identity;

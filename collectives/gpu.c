@@ -7,8 +7,8 @@
 #include <string.h>
 #include <time.h>
 
-#include "base/base.h"
-#include "base/patience.h"
+#include "lib/base/base.h"
+#include "lib/base/patience.h"
 
 #define TIMEOUT_MS 30000
 #define POLL_MS 10

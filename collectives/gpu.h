@@ -5,7 +5,7 @@
 #include <pthread.h>
 #include <stdatomic.h>
 
-#include "base/breaker.h"
+#include "lib/base/breaker.h"
 #include "collectives/transport.h"
 
 struct gpu_pool {

@@ -7,7 +7,7 @@
 #include <math.h>
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "collectives/gpu.h"
 
 #define CELLS_BYTES (CHECKSUM_CELLS * sizeof(struct checksum))

@@ -2,7 +2,7 @@
  * before a backward pass takes the GPU's free memory. The trial has the kinds and sizes of a step's
  * transfers, because NCCL chooses other kernels for small messages and for a single root. The host
  * compares each element that arrives. */
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "collectives/gpu.h"
 
 #define ELEMS_MAX (1u << 20)       /* per message */

@@ -3,7 +3,7 @@
 #define VIADUCT_COLLECTIVES_HOSTS_H
 
 #include "collectives/transport.h"
-#include "net/msg.h"
+#include "lib/net/msg.h"
 
 struct hosts {
     /* count: of hosts, numbered densely in the order of their first ranks */

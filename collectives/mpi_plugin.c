@@ -12,9 +12,9 @@
 #include <string.h>
 #include <time.h>
 
-#include "base/arena.h"
-#include "base/fs.h"
-#include "base/plugin.h"
+#include "lib/base/arena.h"
+#include "lib/base/files/fs.h"
+#include "lib/base/plugin.h"
 #include "collectives/transport.h"
 
 #define YIELDS 100 /* tests in a row before a wait sleeps */

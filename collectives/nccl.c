@@ -4,7 +4,7 @@
 
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 
 int nccl_drain(struct stream *s, struct err *err)
 {

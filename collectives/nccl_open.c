@@ -1,7 +1,7 @@
 /* The buckets, terms and memory of the transport "nccl" for one range of lanes. */
 #include <stdlib.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "collectives/nccl.h"
 
 #define ALIGN_BYTES 256

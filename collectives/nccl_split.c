@@ -6,7 +6,7 @@
  * every rank has arrived there. */
 #include <stdlib.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "collectives/nccl.h"
 
 static unsigned position_of(const struct nccl *n)

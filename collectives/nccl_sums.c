@@ -6,7 +6,7 @@
  *
  * Batches depend on timing, but the order of additions per element does not. NCCL's kernels start
  * only when all data exist, so they never occupy the GPU while another rank computes. */
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "collectives/nccl.h"
 
 struct coll_run nccl_take_run(const struct nccl *n, uint64_t *buckets)

@@ -6,9 +6,9 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "collectives/transport.h"
-#include "net/msg.h"
+#include "lib/net/msg.h"
 
 #define PIECE 2048u /* floats: all levels of a piece fit the nearest cache */
 /* a result this long leaves the caches before anyone reads it: then its lines need not be read to

@@ -1,7 +1,7 @@
 /* Transports that live in a plugin. */
 #include <string.h>
 
-#include "base/plugin.h"
+#include "lib/base/plugin.h"
 #include "collectives/transport.h"
 
 int coll_plugin_open(const char *transport, const struct coll_ops **out, struct err *err)

@@ -8,7 +8,7 @@
 #include <string.h>
 #include <time.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 
 #define REDIAL_MS 200
 #define QUEUED_MAX ((size_t)2 << 20) /* of one link: more would only take memory */

@@ -5,7 +5,7 @@
 #define VIADUCT_COLLECTIVES_PORT_H
 
 #include "collectives/collectives.h"
-#include "net/net.h"
+#include "lib/net/net.h"
 
 #define PORT_QUEUE 16     /* things to send to one rank at a time */
 #define PORT_CHUNK 65536u /* elements in one message */

@@ -13,9 +13,9 @@
 #include <time.h>
 #include <unistd.h>
 
-#include "base/shm.h"
+#include "lib/base/rundir/shm.h"
 #include "collectives/transport.h"
-#include "base/patience.h"
+#include "lib/base/patience.h"
 
 #define MAGIC 0x6c6c6f6361697600ull
 /* about the time a wake takes; more would fight for the cores when ranks outnumber them */

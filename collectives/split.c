@@ -2,7 +2,7 @@
 
 #include <stdlib.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 
 /* ---- one part ---- */
 static uint64_t aligned(uint64_t elems)

@@ -3,7 +3,7 @@
  * Each border between indexes gets a random number. A box counts as the product, over its
  * dimensions, of the differences between its two borders. Like a volume, this adds up when boxes
  * are joined. Unlike a volume, it depends on the place. */
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "collectives/transport.h"
 
 static uint64_t border(uint32_t tensor, uint32_t dim, uint64_t index)

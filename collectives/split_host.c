@@ -2,7 +2,7 @@
  * come here only if they cannot use NCCL. */
 #include <stdlib.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "collectives/split.h"
 
 /* Whether the part is one row of the tensor, as with FSDP alone. */

@@ -22,8 +22,8 @@
 #include <string.h>
 #include <time.h>
 
-#include "base/arena.h"
-#include "base/base.h"
+#include "lib/base/arena.h"
+#include "lib/base/base.h"
 
 /* Of weights on their way to one rank. The largest model has 70 billion, and one of two ranks at
  * least sends half of them: that takes 9 items of the PORT_QUEUE places. */

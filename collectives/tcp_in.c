@@ -4,7 +4,7 @@
 #include <stdio.h>
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 
 const struct operation_text tcp_operations[OPERATIONS] = {{"opening", INSITE_OPEN, NO_BODY},
                                                           {"sums", INSITE_TOTALS, INSITE_SUMS},

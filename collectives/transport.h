@@ -3,7 +3,7 @@
 #ifndef VIADUCT_COLLECTIVES_TRANSPORT_H
 #define VIADUCT_COLLECTIVES_TRANSPORT_H
 
-#include "base/fs.h"
+#include "lib/base/files/fs.h"
 #include "collectives/arenas.h"
 #include "collectives/collectives.h"
 

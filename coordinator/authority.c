@@ -6,9 +6,9 @@
 #include <time.h>
 #include <unistd.h>
 
-#include "base/security/audit.h"
-#include "base/base.h"
-#include "base/security/secrets.h"
+#include "lib/base/security/audit.h"
+#include "lib/base/base.h"
+#include "lib/base/security/secrets.h"
 #include "coordinator/coordinator.h"
 
 #define PATH_BYTES (PATH_MAX + 200)

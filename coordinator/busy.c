@@ -2,7 +2,7 @@
  * shorter one counts: a site that stood still for a moment is not a slow one. Pure. */
 #include <string.h>
 
-#include "coordinator/shell.h"
+#include "coordinator/shell/shell.h"
 
 void busy_take(struct busy *b, const struct view *v, uint64_t now_ms, struct process_id who,
                uint64_t steps, double seconds)

@@ -3,11 +3,11 @@
 #ifndef VIADUCT_COORDINATOR_COORDINATOR_H
 #define VIADUCT_COORDINATOR_COORDINATOR_H
 
-#include "base/rundir.h"
+#include "lib/base/rundir/rundir.h"
 #include "ckpt/ckpt.h"
-#include "coordinator/core.h"
+#include "coordinator/core/core.h"
 #include "jobs/jobs.h"
-#include "net/net.h"
+#include "lib/net/net.h"
 
 /* `viaduct coordinator --run DIR [--fresh] [--host ADDRESS]`; --host: where other hosts reach this
  * one when it listens at every address */
@@ -47,7 +47,7 @@ const char *enrol_address(const struct job_spec *spec, const char *job, char *ou
 struct enrol_token {
     char job[40], site[64], secret[80], address[ADDRESS_LIMIT];
     unsigned index;
-    uint32_t leader; /* see base/leader.h */
+    uint32_t leader; /* see lib/base/rundir/leader.h */
     bool readmits;   /* made after a revocation, so a folder that has joined uses it too */
     bool reusable;   /* its site has `token: reusable` */
 };

@@ -8,12 +8,12 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
-#include "base/base.h"
-#include "base/fsprobe.h"
-#include "base/security/secrets.h"
-#include "base/security/token_text.h"
+#include "lib/base/base.h"
+#include "lib/base/files/fsprobe.h"
+#include "lib/base/security/secrets.h"
+#include "lib/base/security/token_text.h"
 #include "coordinator/coordinator.h"
-#include "net/net.h"
+#include "lib/net/net.h"
 
 #define FILE_MAX (1u << 20)
 #define CONFIGURATION_FOLLOWS UINT32_MAX /* in place of the size of a part */

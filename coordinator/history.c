@@ -3,8 +3,8 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "coordinator/shell.h"
-#include "optim/optim.h"
+#include "coordinator/shell/shell.h"
+#include "lib/optim/optim.h"
 
 void history_free(struct history *h)
 {

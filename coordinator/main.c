@@ -10,14 +10,14 @@
 #include <time.h>
 #include <unistd.h>
 
-#include "base/security/crypt.h"
-#include "base/patience.h"
+#include "lib/base/security/crypt.h"
+#include "lib/base/patience.h"
 #include "coordinator/room.h"
-#include "coordinator/shell.h"
-#include "coordinator/shell_output.h"
-#include "coordinator/shell_enrol.h"
-#include "coordinator/shell_versions.h"
-#include "launch/launch.h"
+#include "coordinator/shell/shell.h"
+#include "coordinator/shell/shell_output.h"
+#include "coordinator/shell/shell_enrol.h"
+#include "coordinator/shell/shell_versions.h"
+#include "jobs/launch/launch.h"
 
 #define TICK_MS 100
 /* A tick looks at every rank. */

@@ -9,7 +9,7 @@
 #include <string.h>
 #include <unistd.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 
 #define PLACE_FILE "%s/joined-%s-%u.place"
 #define AGE_MAX_MS (365ULL * 86400 * 1000)

@@ -3,8 +3,8 @@
 #ifndef VIADUCT_COORDINATOR_OUTPUT_STORE_H
 #define VIADUCT_COORDINATOR_OUTPUT_STORE_H
 
-#include "base/output.h"
-#include "net/net.h"
+#include "lib/base/output.h"
+#include "lib/net/net.h"
 
 struct output_rank {
     const char *log_dir, *site;

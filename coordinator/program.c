@@ -2,7 +2,7 @@
 
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 
 /* python/viaduct/torchrun/sight/names.py */
 #define LOSS "viaduct.loss"

@@ -3,8 +3,8 @@
 #ifndef VIADUCT_COORDINATOR_PROGRAM_H
 #define VIADUCT_COORDINATOR_PROGRAM_H
 
-#include "net/msg.h"
-#include "report/report.h"
+#include "lib/net/msg.h"
+#include "lib/report/report.h"
 
 struct program {
     double loss, lr;      /* the newest that it has logged; NAN: none */

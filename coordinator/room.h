@@ -3,7 +3,7 @@
 #ifndef VIADUCT_COORDINATOR_ROOM_H
 #define VIADUCT_COORDINATOR_ROOM_H
 
-#include "coordinator/shell.h"
+#include "coordinator/shell/shell.h"
 
 void room_keep(struct shell *s);
 void room_give_up(const struct shell *s);

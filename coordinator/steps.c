@@ -2,7 +2,7 @@
  * newest are in memory; the file has the others. */
 #include <math.h>
 
-#include "coordinator/shell.h"
+#include "coordinator/shell/shell.h"
 
 static struct due_line *due_at(struct steps *st, unsigned i)
 {

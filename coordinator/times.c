@@ -10,7 +10,7 @@
 #include <math.h>
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 
 #define SECONDS_MAX 1e7F
 

@@ -4,8 +4,8 @@
 #define VIADUCT_COORDINATOR_TIMES_H
 
 #include "jobs/jobs.h"
-#include "net/msg.h"
-#include "report/report.h"
+#include "lib/net/msg.h"
+#include "lib/report/report.h"
 
 enum { TIMES_OPEN = 1024 }; /* steps; sites are at most a round of local steps apart */
 #define TIMES_WINDOW_S 60.0

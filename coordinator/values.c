@@ -4,7 +4,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "coordinator/shell.h"
+#include "coordinator/shell/shell.h"
 
 #define WAITING_MAX 65536 /* values; then the oldest give way */
 #define WAITING_PER_RANK (4U * VALUE_NAMES_LIMIT)

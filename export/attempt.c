@@ -10,9 +10,9 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "export/parts.h"
-#include "export/registry_folder.h"
+#include "export/registry/registry_folder.h"
 
 int path_in(const char *dir, const char *name, char out[PATH_MAX], struct err *err)
 {

@@ -5,8 +5,8 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/base.h"
-#include "engine/engine.h"
+#include "lib/base/base.h"
+#include "worker/engine/engine.h"
 #include "export/parts.h"
 
 #define BINS 4096u

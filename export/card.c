@@ -4,8 +4,8 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/base.h"
-#include "device/device.h"
+#include "lib/base/base.h"
+#include "lib/device/device.h"
 #include "export/stage.h"
 
 #ifdef VIADUCT_COMMIT

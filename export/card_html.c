@@ -2,7 +2,7 @@
 #include <math.h>
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "export/stage.h"
 
 static const char style[] =

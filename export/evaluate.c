@@ -4,9 +4,9 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/base.h"
-#include "device/device.h"
-#include "engine/engine.h"
+#include "lib/base/base.h"
+#include "lib/device/device.h"
+#include "worker/engine/engine.h"
 #include "export/parts.h"
 
 #define PIECE 250 /* samples */

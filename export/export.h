@@ -4,11 +4,11 @@
 #define VIADUCT_EXPORT_EXPORT_H
 
 #include <stdint.h>
-#include "base/err.h"
-#include "base/layout.h"
+#include "lib/base/err.h"
+#include "lib/base/training/layout.h"
 #include "jobs/jobs.h"
-#include "export/registry.h"
-#include "model/model.h"
+#include "export/registry/registry.h"
+#include "worker/model/model.h"
 
 /* `viaduct export --run DIR --site NAME --step N --generation G --attempt A [--always 1]`: the
  * process that an agent launches after the last round. --always: writes files even if the spec says

@@ -1,12 +1,12 @@
-/* Counts NaN and infinity in the checkpoint of a script's model, and applies base/finite.h. The
+/* Counts NaN and infinity in the checkpoint of a script's model, and applies training/finite.h. The
  * training loss does not show such a value in a tensor that only inference uses. */
 #include <math.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/base.h"
-#include "base/finite.h"
+#include "lib/base/base.h"
+#include "lib/base/training/finite.h"
 #include "export/stage.h"
 
 static bool has_counter(const struct layout *l, const struct tensor_desc *d)

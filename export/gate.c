@@ -6,7 +6,7 @@
 #include <math.h>
 #include <stdlib.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "export/parts.h"
 
 #define RESAMPLES 10000

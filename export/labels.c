@@ -3,8 +3,8 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/base.h"
-#include "base/text_file.h"
+#include "lib/base/base.h"
+#include "lib/base/text/text_file.h"
 
 #define ONE_PER_LINE "write one name per line"
 

@@ -6,7 +6,7 @@
 #include <stddef.h>
 #include <stdint.h>
 
-#include "base/err.h"
+#include "lib/base/err.h"
 #include "export/serving.h"
 
 #define LABELS_BYTES_MAX (64U << 20)

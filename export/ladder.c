@@ -8,8 +8,8 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/base.h"
-#include "engine/engine.h"
+#include "lib/base/base.h"
+#include "worker/engine/engine.h"
 #include "export/parts.h"
 
 #define MORE_IMAGES 4u     /* times */

@@ -1,8 +1,8 @@
 /* How long one sample takes on one thread. */
 #include <stdlib.h>
 
-#include "base/base.h"
-#include "engine/engine.h"
+#include "lib/base/base.h"
+#include "worker/engine/engine.h"
 #include "export/parts.h"
 
 #define LATENCY_RUNS 400

@@ -3,10 +3,10 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "export/json_read.h"
 #include "export/stage.h"
-#include "report/report.h"
+#include "lib/report/report.h"
 
 static json_t *load(const struct stage *s)
 {

@@ -5,8 +5,8 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/base.h"
-#include "base/security/patterns.h"
+#include "lib/base/base.h"
+#include "lib/base/security/patterns.h"
 #include "export/stage.h"
 
 static int parse(struct stage *s, int argc, char **argv, struct err *err)

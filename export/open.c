@@ -3,7 +3,7 @@
 #include <string.h>
 #include <sys/stat.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "export/stage.h"
 
 /* The model's tensors, without those that follow them. How a run averages states says nothing of

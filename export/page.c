@@ -8,7 +8,7 @@
 #include <string.h>
 #include <strings.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "export/parts.h"
 
 static bool room(struct page *p, size_t n)

@@ -4,7 +4,7 @@
 
 #include <stddef.h>
 
-#include "base/err.h"
+#include "lib/base/err.h"
 
 /* failed: out of memory, once and for all; freed by page_free */
 struct page {

@@ -4,9 +4,9 @@
 
 #include <limits.h>
 
-#include "base/log.h"
+#include "lib/base/log.h"
 #include "ckpt/ckpt.h"
-#include "data/data.h"
+#include "worker/data/data.h"
 #include "export/export.h"
 #include "export/page.h"
 

@@ -4,8 +4,8 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/base.h"
-#include "base/prune.h"
+#include "lib/base/base.h"
+#include "lib/base/training/prune.h"
 #include "export/stage.h"
 
 #define RESULT_MAX (1u << 20)

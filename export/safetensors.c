@@ -3,7 +3,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "export/page.h"
 #include "export/parts.h"
 

@@ -13,11 +13,11 @@
 #include <sys/prctl.h>
 #include <unistd.h>
 
-#include "base/base.h"
-#include "base/process.h"
-#include "export/registry_db.h"
+#include "lib/base/base.h"
+#include "lib/base/process.h"
+#include "export/registry/registry_db.h"
 #include "export/stage.h"
-#include "launch/launch.h"
+#include "jobs/launch/launch.h"
 
 #define ANSWER_MAX (4u << 20)
 #define LAST "checkpoint" SAFETENSORS

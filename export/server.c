@@ -1,7 +1,7 @@
 /* The gate in the real server: serve.limits, for the model that the export would register. */
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "export/stage.h"
 
 #define ANSWER_BYTES 4096

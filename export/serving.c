@@ -7,7 +7,7 @@
 #include <stdio.h>
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 
 #define MAX_BATCH 64
 #define LABEL_MAX 63 /* of a DNS label, which names of services are */

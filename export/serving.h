@@ -5,7 +5,7 @@
 
 #include <stdint.h>
 
-#include "base/err.h"
+#include "lib/base/err.h"
 #include "export/page.h"
 
 /* The texts of each release, newest first: a registry keeps them until a promote. */

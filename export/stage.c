@@ -7,8 +7,8 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/security/audit.h"
-#include "base/base.h"
+#include "lib/base/security/audit.h"
+#include "lib/base/base.h"
 
 /* ---- set-up ---- */
 static int spec_error(const struct stage *s, const char *file, struct err *err)

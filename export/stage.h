@@ -5,7 +5,7 @@
 #include <limits.h>
 #include <sys/types.h>
 
-#include "base/finite.h"
+#include "lib/base/training/finite.h"
 #include "export/page.h"
 #include "export/parts.h"
 #include "export/verdict.h"

@@ -8,13 +8,13 @@
 #include <sys/mman.h>
 #include <unistd.h>
 
-#include "base/base.h"
-#include "base/process.h"
-#include "base/trees.h"
-#include "device/device.h"
+#include "lib/base/base.h"
+#include "lib/base/process.h"
+#include "lib/base/files/trees.h"
+#include "lib/device/device.h"
 #include "export/labels.h"
 #include "export/stage.h"
-#include "launch/launch.h"
+#include "jobs/launch/launch.h"
 
 #define SWITCH "VIADUCT_EXPORT_TRIAL"
 #define LONGEST_S 600   /* the GPUs wait */

@@ -5,7 +5,7 @@
 #include <stdlib.h>
 #include <unistd.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "export/labels.h"
 #include "export/serving.h"
 #include "export/stage.h"

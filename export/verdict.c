@@ -4,7 +4,7 @@
 #include <stdio.h>
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 
 const struct verdict *verdicts_published(const struct verdicts *all, const char *folder)
 {

@@ -3,7 +3,7 @@
 #define VIADUCT_EXPORT_VERDICT_H
 
 #include "export/parts.h"
-#include "export/registry.h"
+#include "export/registry/registry.h"
 
 #define VERDICTS_MAX 32
 #define VERDICT_TEXT_BYTES 600

@@ -4,7 +4,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "export/parts.h"
 
 static int image_of(const struct exported_model *m, enum job_export what, void **out, size_t *size,

@@ -1,8 +1,8 @@
 /* `accept`: the kinds of notice that do not stop this run. */
 #include <string.h>
 
-#include "base/base.h"
-#include "base/notice_kinds.h"
+#include "lib/base/base.h"
+#include "lib/base/notice_kinds.h"
 #include "jobs/check.h"
 
 enum { KINDS_MAX = 64 };

@@ -18,7 +18,7 @@ struct job_lend {
 struct job_sync {
     uint32_t mode;       /* enum job_between */
     uint32_t every;      /* local: most steps of a round */
-    uint32_t growth;     /* local: of rounds, see base/pace.h */
+    uint32_t growth;     /* local: of rounds, see lib/base/training/pace.h */
     bool span_epochs;    /* local */
     bool auto_outer;     /* own loop: `outer: auto` */
     double lr, momentum; /* local: outer optimizer */

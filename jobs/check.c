@@ -6,7 +6,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "jobs/keys.h"
 
 /* nobody knows the node before, nor whether a port is free there: `viaduct relay` finds both */

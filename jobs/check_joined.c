@@ -1,7 +1,7 @@
 /* Joined sites with several nodes, and those whose pods the run starts (`via: kubernetes`). */
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "jobs/check.h"
 
 #define DIGITS "0123456789"

@@ -3,7 +3,7 @@
 #include <string.h>
 
 #include "jobs/check.h"
-#include "store/store.h"
+#include "lib/store/store.h"
 
 #define STORE_ROOT_MAX 300 /* the names of a copy follow it */
 

@@ -10,7 +10,7 @@
 #include <stdio.h>
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "jobs/jobs.h"
 
 static uint32_t servers_at_gateway(const struct job_spec *spec)

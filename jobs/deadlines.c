@@ -1,5 +1,5 @@
 /* Time limits that the spec gives as durations. */
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "jobs/check.h"
 
 #define STEP_MIN_S 15 /* the coordinator judges no step sooner */

@@ -1,7 +1,7 @@
 /* Gateways (`door`): each site's, and the one that the coordinator is behind. */
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "jobs/check.h"
 
 #define DOOR_HOST_MAX 253 /* of a name in the DNS */

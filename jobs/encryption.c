@@ -1,7 +1,7 @@
 /* The section `encryption`. A spec has only paths: checkpoints and joined sites get it in plain. */
 #include <string.h>
 
-#include "base/security/crypt.h"
+#include "lib/base/security/crypt.h"
 #include "jobs/check.h"
 
 static void check_is_path(struct job *job, const struct tree *t, const char *path)

@@ -6,7 +6,7 @@
 #include <unistd.h>
 #include <zlib.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "jobs/check.h"
 
 #define LABELS_AT 8

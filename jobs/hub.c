@@ -2,7 +2,7 @@
  * that train join it. */
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "jobs/check.h"
 
 static void check_others(struct job *job, const struct tree *list)

@@ -1,9 +1,9 @@
-/* The spec to begin with. For a program of the user, cli/init_program.c prints the first lines. */
+/* The spec to begin with. For a program of the user, init/init_program.c prints the first lines. */
 #include <stdio.h>
 #include <string.h>
 
-#include "base/base.h"
-#include "base/lanes.h"
+#include "lib/base/base.h"
+#include "lib/base/training/lanes.h"
 #include "jobs/jobs.h"
 
 #define DOOR_PORT ":7443"
@@ -135,7 +135,7 @@ static void print_hub(FILE *out, const char *address)
     fprintf(out, "}\n");
 }
 
-/* The first setting of plan/losses.c. */
+/* The first setting of coordinator/plan/losses.c. */
 #define LOCAL_STEPS "mode: local, every: 30, overlap: 15, codec: int4, outer: auto"
 
 /* Sites that join are often far away, and may vanish. */

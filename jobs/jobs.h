@@ -7,22 +7,22 @@
 #include <stddef.h>
 #include <stdint.h>
 #include <stdio.h>
-#include "base/arena.h"
-#include "base/encoding.h"
-#include "base/err.h"
-#include "base/ledger.h"
-#include "base/mode.h"
-#include "base/notice_kinds.h"
-#include "base/optimizer.h"
-#include "base/phases.h"
-#include "base/security/secrets.h"
+#include "lib/base/arena.h"
+#include "lib/base/training/encoding.h"
+#include "lib/base/err.h"
+#include "lib/base/training/ledger.h"
+#include "lib/base/mode.h"
+#include "lib/base/notice_kinds.h"
+#include "lib/base/training/optimizer.h"
+#include "lib/base/training/phases.h"
+#include "lib/base/security/secrets.h"
 #include "jobs/between.h"
 #include "jobs/connections.h"
 #include "jobs/needs.h"
 #include "jobs/problems.h"
-#include "jobs/site_files.h"
+#include "jobs/travel/site_files.h"
 #include "jobs/ssh.h"
-#include "jobs/version.h"
+#include "jobs/travel/version.h"
 
 #define SITES_MAX 8
 #define MODEL_INPUT_DIMS_MAX 4
@@ -425,7 +425,7 @@ int job_resume_check(const struct job *was, const struct job *now, char **change
 /* Prints "key, key", without values, into an empty stream. */
 int job_changed_keys(const struct job *was, const struct job *now, FILE *out, struct err *err);
 /* Whether training can resume from a checkpoint: the spec's steps include its step, and the next
- * step begins where the checkpoint says, in an even epoch or an uneven one (base/ledger.h).
+ * step begins where the checkpoint says, in an even epoch or an uneven one (training/ledger.h).
  * ERR_USAGE with both numbers. */
 /* round: that many are trained; samples: of an epoch; pass, position: of the next step */
 struct job_trained {

@@ -1,7 +1,7 @@
 /* sync.between.lend: a slow site of an unchanged program lends micro-batches. */
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "jobs/check.h"
 
 #define LEND "sync.between.lend"

@@ -11,10 +11,10 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
-#include "base/base.h"
-#include "base/shell.h"
-#include "base/text_file.h"
-#include "base/utf8.h"
+#include "lib/base/base.h"
+#include "lib/base/text/shell.h"
+#include "lib/base/text/text_file.h"
+#include "lib/base/text/utf8.h"
 #include "jobs/check.h"
 #include "jobs/keys.h"
 #include "jobs/tree.h"

@@ -7,7 +7,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 
 enum { DEPTH_MAX = 64, PASSES_MAX = 12, HASH_BITS = 22, PART_BYTES = 16 };
 

@@ -1,5 +1,5 @@
 /* log.mask: its patterns join the job's secrets. */
-#include "base/security/patterns.h"
+#include "lib/base/security/patterns.h"
 
 #include <string.h>
 

@@ -5,7 +5,7 @@
 #include <string.h>
 #include <sys/stat.h>
 
-#include "jobs/travel.h"
+#include "jobs/travel/travel.h"
 
 #define NEEDS_FILE "%s/state/needs" /* "NUMBER NAME" and a NUL for each notice */
 enum { FILE_BYTES = (NEEDS_INPUTS_MAX + 1) * (PACK_NAME_BYTES + 24), PATH_BYTES = 2 * PATH_MAX };

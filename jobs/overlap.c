@@ -2,8 +2,8 @@
  * between rounds, which a lane does not keep. */
 #include <string.h>
 
-#include "base/base.h"
-#include "base/pace.h"
+#include "lib/base/base.h"
+#include "lib/base/training/pace.h"
 #include "jobs/check.h"
 
 #define OVERLAP "sync.between.overlap"

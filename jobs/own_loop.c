@@ -2,7 +2,7 @@
  * have no effect is an error, so that nobody believes that it has one. */
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "jobs/check.h"
 
 static const struct {
@@ -21,7 +21,7 @@ static const struct {
     {"sync.between.span_epochs", "rounds of local steps do not end with an epoch", "remove it"},
 };
 
-/* launch/torchrun.c sets these. */
+/* jobs/launch/torchrun.c sets these. */
 static const char *const torchrun_variables[] = {"RANK",
                                                  "LOCAL_RANK",
                                                  "ROLE_RANK",

@@ -2,7 +2,7 @@
  * sometimes a line later. */
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "jobs/tree.h"
 
 static const struct {

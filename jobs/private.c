@@ -4,7 +4,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "jobs/check.h"
 
 /* before the name of a variable that held a secret when the spec was loaded */

@@ -2,7 +2,7 @@
 #include <stdio.h>
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "jobs/keys.h"
 
 static void limits(char *out, size_t size, const char *what, const struct key *k)

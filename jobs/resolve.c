@@ -5,9 +5,9 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/base.h"
-#include "base/security/patterns.h"
-#include "base/utf8.h"
+#include "lib/base/base.h"
+#include "lib/base/security/patterns.h"
+#include "lib/base/text/utf8.h"
 #include "jobs/check.h"
 #include "jobs/keys.h"
 

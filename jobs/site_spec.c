@@ -5,8 +5,8 @@
 #include <string.h>
 #include <unistd.h>
 
-#include "base/base.h"
-#include "base/security/secrets.h"
+#include "lib/base/base.h"
+#include "lib/base/security/secrets.h"
 #include "jobs/jobs.h"
 
 #define SPEC_FILE "spec.yaml"

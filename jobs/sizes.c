@@ -1,5 +1,5 @@
 /* How large a site may be. The table of keys has the limits of own loops; these are narrower. */
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "jobs/check.h"
 
 static const struct tree *site_key(const struct tree *root, uint32_t site, const char *key)

@@ -1,7 +1,7 @@
 /* The steps and learning rates of a spec, and whether they fit a checkpoint. */
 #include <math.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "jobs/check.h"
 
 #define PRUNE_LR 0.1 /* of optimizer.lr */

@@ -2,7 +2,7 @@
 #include <stdio.h>
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "jobs/jobs.h"
 
 static bool has_site(const struct job_spec *s, const char *name)

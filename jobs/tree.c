@@ -4,7 +4,7 @@
 #include <string.h>
 #include <yaml.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 
 struct parser {
     struct job *job;

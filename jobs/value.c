@@ -8,10 +8,10 @@
 #include <string.h>
 #include <strings.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "jobs/check.h"
 #include "jobs/keys.h"
-#include "store/store.h"
+#include "lib/store/store.h"
 
 /* ---- scalars (YAML 1.2 core schema) ---- */
 bool scalar_number(const struct tree *t, double *out)

@@ -4,7 +4,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 
 size_t variables_name_length(const char *text)
 {

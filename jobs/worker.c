@@ -6,8 +6,8 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
-#include "base/base.h"
-#include "base/shell.h"
+#include "lib/base/base.h"
+#include "lib/base/text/shell.h"
 #include "jobs/check.h"
 #include "jobs/keys.h"
 

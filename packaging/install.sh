@@ -28,7 +28,7 @@ files() {
     echo "644 $made/viaduct.fish $share/fish/vendor_completions.d/viaduct.fish"
     echo "644 packaging/viaduct-coordinator@.service $PREFIX/lib/systemd/system/viaduct-coordinator@.service"
     echo "644 packaging/kubernetes-hub.yaml $share/viaduct/kubernetes-hub.yaml"
-    for f in report/monitoring/*; do echo "644 $f $share/viaduct/monitoring/${f##*/}"; done
+    for f in packaging/monitoring/*; do echo "644 $f $share/viaduct/monitoring/${f##*/}"; done
     for f in README.md docs/concepts.md docs/limits.md docs/{guide,manual}/*.md; do echo "644 $f $share/doc/viaduct/$f"; done
 }
 

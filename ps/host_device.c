@@ -10,7 +10,7 @@
 #include <string.h>
 
 #include "ps/host_private.h"
-#include "base/patience.h"
+#include "lib/base/patience.h"
 
 #define PIECE_FLOATS ((uint64_t)32 * BLOCK_ELEMS) /* of one copy over the bus: 8 MiB */
 #define WAIT_MS 200                               /* between heartbeats */

@@ -8,7 +8,7 @@
 #include <string.h>
 
 #include "ps/host_private.h"
-#include "base/patience.h"
+#include "lib/base/patience.h"
 
 #define SNAPSHOTS_WAITING 4
 /* fewer wait when they are larger together, but always the newest */

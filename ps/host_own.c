@@ -1,5 +1,5 @@
 /* The host in an own-loop run: a version is the sum of one round, and every payload is sparse
- * (base/sparse.h). There are no weights, slots, seeds or checkpoint parts.
+ * (lib/base/training/sparse.h). There are no weights, slots, seeds or checkpoint parts.
  *
  * Two shortcuts keep the link busy. Unit tests and runs with kills cover them, but the simulator
  * does not.

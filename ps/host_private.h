@@ -5,9 +5,9 @@
 #include <pthread.h>
 #include <stdatomic.h>
 
-#include "base/base.h"
-#include "base/magnitude.h"
-#include "optim/optim.h"
+#include "lib/base/base.h"
+#include "lib/base/training/magnitude.h"
+#include "lib/optim/optim.h"
 #include "ps/ps.h"
 
 #define PARTS_KEPT 32

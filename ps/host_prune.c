@@ -1,10 +1,10 @@
-/* Pruning with limits (base/prune.h). It works in host memory also for a shard on a GPU, because
+/* Pruning with limits (prune.h). It works in host memory also for a shard on a GPU, because
  * it happens in at most PRUNE_RAMP_POINTS rounds. */
 #include <math.h>
 #include <string.h>
 
-#include "base/prune.h"
-#include "optim/optim.h"
+#include "lib/base/training/prune.h"
+#include "lib/optim/optim.h"
 #include "ps/host_private.h"
 
 static bool cuts(const struct ps_host *h, uint32_t block)

@@ -5,8 +5,8 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/base.h"
-#include "base/encoding.h"
+#include "lib/base/base.h"
+#include "lib/base/training/encoding.h"
 
 #define SPAN_ELEMS_MAX (MAIL_BODY_BYTES / sizeof(float))
 #define STEP_ELEMS ((size_t)2048) /* of all addends at a time, so the sum stays in the cache */

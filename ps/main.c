@@ -5,8 +5,8 @@
 #include <string.h>
 #include <unistd.h>
 
-#include "base/base.h"
-#include "launch/launch.h"
+#include "lib/base/base.h"
+#include "jobs/launch/launch.h"
 #include "ps/ps.h"
 #include "ps/relay_links.h"
 

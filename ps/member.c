@@ -8,10 +8,10 @@
 #include <sys/un.h>
 #include <unistd.h>
 
-#include "base/base.h"
-#include "base/cadence.h"
-#include "base/patience.h"
-#include "launch/launch.h"
+#include "lib/base/base.h"
+#include "lib/base/cadence.h"
+#include "lib/base/patience.h"
+#include "jobs/launch/launch.h"
 #include "ps/ps.h"
 #include "ps/pulse.h"
 

@@ -8,8 +8,8 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/base.h"
-#include "base/routes.h"
+#include "lib/base/base.h"
+#include "lib/base/rundir/routes.h"
 #include "ps/ps.h"
 
 #define REDIAL_MS 200

@@ -3,12 +3,12 @@
 #ifndef VIADUCT_PS_PS_H
 #define VIADUCT_PS_PS_H
 
-#include "base/declaration.h"
-#include "base/log.h"
-#include "base/rundir.h"
+#include "lib/base/training/declaration.h"
+#include "lib/base/log.h"
+#include "lib/base/rundir/rundir.h"
 #include "ckpt/ckpt.h"
-#include "device/device.h"
-#include "net/net.h"
+#include "lib/device/device.h"
+#include "lib/net/net.h"
 #include "ps/shard.h"
 #include "ps/spool.h"
 

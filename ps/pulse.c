@@ -6,8 +6,8 @@
 #include <stdlib.h>
 #include <time.h>
 
-#include "base/base.h"
-#include "base/patience.h"
+#include "lib/base/base.h"
+#include "lib/base/patience.h"
 
 #define REDIAL_MS 2000
 

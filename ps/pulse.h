@@ -7,8 +7,8 @@
 #ifndef VIADUCT_PS_PULSE_H
 #define VIADUCT_PS_PULSE_H
 
-#include "base/rundir.h"
-#include "net/net.h"
+#include "lib/base/rundir/rundir.h"
+#include "lib/net/net.h"
 
 #define HEARTBEAT_MS 1000
 #define PULSE_LOOK_MS 200

@@ -11,8 +11,8 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
-#include "base/base.h"
-#include "base/shm.h"
+#include "lib/base/base.h"
+#include "lib/base/rundir/shm.h"
 #include "ps/ps.h"
 
 #define RAM_MAGIC 0x4d415244564d4155ull /* changes with struct ram_head, and with what it means */

@@ -3,8 +3,8 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/base.h"
-#include "base/patience.h"
+#include "lib/base/base.h"
+#include "lib/base/patience.h"
 #include "ps/mail_sums.h"
 #include "ps/relay.h"
 

@@ -3,7 +3,7 @@
 #include <stdlib.h>
 #include <sys/queue.h>
 
-#include "base/patience.h"
+#include "lib/base/patience.h"
 #include "ps/relay.h"
 #include "ps/relay_links.h"
 

@@ -2,7 +2,7 @@
 #ifndef VIADUCT_PS_RELAY_LINKS_H
 #define VIADUCT_PS_RELAY_LINKS_H
 
-#include "net/net.h"
+#include "lib/net/net.h"
 
 struct relay_links;
 int relay_links_open(struct loop *loop, struct log *log, struct process_id who,

@@ -1,8 +1,8 @@
-/* Rules of the round protocol that a shard enforces; see base/rule.h. */
+/* Rules of the round protocol that a shard enforces; see lib/base/rule.h. */
 #ifndef VIADUCT_PS_RULES_H
 #define VIADUCT_PS_RULES_H
 
-#include "base/rule.h"
+#include "lib/base/rule.h"
 
 /* a version is published only when every in-sync copy holds its record */
 #define RULE_STAB RULE(STAB)

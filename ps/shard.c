@@ -5,7 +5,7 @@
 #include <stdio.h>
 #include <string.h>
 
-#include "base/err.h"
+#include "lib/base/err.h"
 
 struct shard_action *shard_act(struct shard_out *out, enum shard_action_kind kind)
 {

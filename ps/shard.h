@@ -5,13 +5,13 @@
  * the core gave.
  *
  * ps/rules.h names the protocol's rules that it enforces. Each has a test that fails without the
- * rule (base/rule.h). */
+ * rule (lib/base/rule.h). */
 #ifndef VIADUCT_PS_SHARD_H
 #define VIADUCT_PS_SHARD_H
 
 #include <stdint.h>
-#include "base/moves.h"
-#include "net/msg.h"
+#include "lib/base/moves.h"
+#include "lib/net/msg.h"
 
 enum shard_state { SHARD_NONE, SHARD_LOADING, SHARD_COPYING, SHARD_SERVING };
 #define SHARD_MOVES(MOVE)                                                            \

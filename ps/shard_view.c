@@ -1,7 +1,7 @@
 /* What a view makes of a copy: its role, its peers and its state. */
 #include "ps/shard_private.h"
 
-#include "base/err.h"
+#include "lib/base/err.h"
 
 void shard_enter(struct shard *s, enum shard_state next, struct shard_out *out)
 {

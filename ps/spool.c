@@ -2,7 +2,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "ps/spool.h"
 
 #define RESET_GRACE_MS 5000 /* packets pass, so a process that lives is back at once */

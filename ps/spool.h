@@ -3,8 +3,8 @@
 #ifndef VIADUCT_PS_SPOOL_H
 #define VIADUCT_PS_SPOOL_H
 
-#include "base/err.h"
-#include "net/net.h"
+#include "lib/base/err.h"
+#include "lib/net/net.h"
 
 struct mail_item {
     struct mail_item *next; /* for a mailbox */

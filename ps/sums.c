@@ -4,8 +4,8 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/base.h"
-#include "base/cold.h"
+#include "lib/base/base.h"
+#include "lib/base/training/cold.h"
 
 #define SMALLEST_BYTES ((size_t)64)
 #define DECODED_ELEMS 2048u /* at once: they stay in the nearest cache */

@@ -6,7 +6,7 @@
 #ifndef VIADUCT_PS_SUMS_H
 #define VIADUCT_PS_SUMS_H
 
-#include "base/sparse.h"
+#include "lib/base/training/sparse.h"
 
 struct addend {
     struct addend *next; /* of the same block, in the order of the sum */

@@ -4,7 +4,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/security/audit.h"
+#include "lib/base/security/audit.h"
 
 #define FILE_BYTES_MAX ((size_t)16 << 20)
 

@@ -8,8 +8,8 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
-#include "base/base.h"
-#include "base/fsprobe.h"
+#include "lib/base/base.h"
+#include "lib/base/files/fsprobe.h"
 
 int encryption_check(const char *dir, const struct job_spec *spec, bool resume, struct err *err)
 {

@@ -7,10 +7,10 @@
 #include <string.h>
 #include <unistd.h>
 
-#include "base/console.h"
-#include "base/service.h"
-#include "launch/launch.h"
-#include "report/report.h"
+#include "lib/base/text/console.h"
+#include "lib/base/rundir/service.h"
+#include "jobs/launch/launch.h"
+#include "lib/report/report.h"
 #include "run/full_disk.h"
 #include "run/managed.h"
 #include "run/script_ends.h"

@@ -3,8 +3,8 @@
 #include <string.h>
 #include <sys/resource.h>
 
-#include "base/base.h"
-#include "run/own_spec.h"
+#include "lib/base/base.h"
+#include "run/resume/own_spec.h"
 #include "run/run.h"
 
 #define OPEN_FILES_FEW 128 /* a script needs some too */

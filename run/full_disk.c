@@ -9,8 +9,8 @@
 #include <sys/statvfs.h>
 #include <unistd.h>
 
-#include "base/base.h"
-#include "base/fsprobe.h"
+#include "lib/base/base.h"
+#include "lib/base/files/fsprobe.h"
 
 enum { LOOK_MS = 5000 };
 enum { PROBE_BYTES = 1 << 18 }; /* more than an ending coordinator gives back (room.c) */

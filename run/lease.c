@@ -10,9 +10,9 @@
 #include <time.h>
 #include <unistd.h>
 
-#include "base/base.h"
-#include "base/fsprobe.h"
-#include "base/home.h"
+#include "lib/base/base.h"
+#include "lib/base/files/fsprobe.h"
+#include "lib/base/rundir/home.h"
 #include "slurm/slurm.h"
 
 /* an owner beats each second; network file systems show it late */

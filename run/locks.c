@@ -12,9 +12,9 @@
 #include <time.h>
 #include <unistd.h>
 
-#include "base/base.h"
-#include "base/fsprobe.h"
-#include "base/process_status.h"
+#include "lib/base/base.h"
+#include "lib/base/files/fsprobe.h"
+#include "lib/base/process_status.h"
 
 #define SCANS_MAX 5 /* a process may fork while it is looked for */
 

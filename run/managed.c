@@ -5,10 +5,10 @@
 #include <string.h>
 #include <unistd.h>
 
-#include "base/base.h"
-#include "base/service.h"
-#include "report/report.h"
-#include "run/origin.h"
+#include "lib/base/base.h"
+#include "lib/base/rundir/service.h"
+#include "lib/report/report.h"
+#include "run/resume/origin.h"
 #include "run/supervisor.h"
 
 #define ATTEMPT_FILE "%s/state/attempt"

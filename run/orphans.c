@@ -7,8 +7,8 @@
 #include <time.h>
 #include <unistd.h>
 
-#include "base/base.h"
-#include "launch/launch.h"
+#include "lib/base/base.h"
+#include "jobs/launch/launch.h"
 
 #define SPARE_NAME "viaduct-spare" /* python/viaduct/torchrun/entry/spare.py */
 

@@ -9,8 +9,8 @@
 #include <time.h>
 #include <unistd.h>
 
-#include "base/base.h"
-#include "base/fsprobe.h"
+#include "lib/base/base.h"
+#include "lib/base/files/fsprobe.h"
 #include "run/locks.h"
 #include "run/rundirs.h"
 

@@ -9,10 +9,10 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
-#include "base/security/audit.h"
-#include "base/base.h"
+#include "lib/base/security/audit.h"
+#include "lib/base/base.h"
 #include "export/export.h"
-#include "report/report.h"
+#include "lib/report/report.h"
 #include "run/encryption.h"
 
 #define FOUND_MAX 4096

@@ -7,9 +7,9 @@
 #include <limits.h>
 #include <stdio.h>
 #include <sys/types.h>
-#include "base/host.h"
-#include "base/rundir.h"
-#include "base/shell.h"
+#include "lib/base/host.h"
+#include "lib/base/rundir/rundir.h"
+#include "lib/base/text/shell.h"
 #include "jobs/jobs.h"
 
 /* ---- what commands print when they fail ---- */

@@ -9,16 +9,16 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
-#include "base/base.h"
-#include "base/fsprobe.h"
-#include "base/leader.h"
+#include "lib/base/base.h"
+#include "lib/base/files/fsprobe.h"
+#include "lib/base/rundir/leader.h"
 #include "ckpt/ckpt.h"
 #include "coordinator/coordinator.h"
-#include "report/report.h"
-#include "run/copy.h"
+#include "lib/report/report.h"
+#include "run/resume/copy.h"
 #include "run/encryption.h"
-#include "run/origin.h"
-#include "run/restore.h"
+#include "run/resume/origin.h"
+#include "run/resume/restore.h"
 
 #define DIR_MAX 480
 

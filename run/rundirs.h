@@ -2,8 +2,8 @@
 #ifndef VIADUCT_RUN_RUNDIRS_H
 #define VIADUCT_RUN_RUNDIRS_H
 
-#include "base/shm.h"
-#include "run/guests.h"
+#include "lib/base/rundir/shm.h"
+#include "run/join/guests.h"
 #include "run/lease.h"
 
 /* What a resume needs to leave the run as it was. */

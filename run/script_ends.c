@@ -5,10 +5,10 @@
 #include <string.h>
 #include <unistd.h>
 
-#include "agent/agent.h"
-#include "base/base.h"
-#include "base/shell.h"
-#include "report/report.h"
+#include "run/agent/agent.h"
+#include "lib/base/base.h"
+#include "lib/base/text/shell.h"
+#include "lib/report/report.h"
 
 #define SHOWN_BYTES 32768
 #define SHOWN_LINES 60

@@ -7,23 +7,23 @@
 #include <string.h>
 #include <unistd.h>
 
-#include "base/security/patterns.h"
-#include "base/security/crypt.h"
-#include "base/service.h"
+#include "lib/base/security/patterns.h"
+#include "lib/base/security/crypt.h"
+#include "lib/base/rundir/service.h"
 #include "coordinator/coordinator.h"
-#include "device/device.h"
+#include "lib/device/device.h"
 #include "export/export.h"
-#include "launch/launch.h"
+#include "jobs/launch/launch.h"
 #include "run/audit_entries.h"
-#include "run/join.h"
+#include "run/join/join.h"
 #include "run/managed.h"
-#include "run/mpi_world.h"
-#include "run/origin.h"
+#include "run/launchers/mpi_world.h"
+#include "run/resume/origin.h"
 #include "run/orphans.h"
-#include "run/own_spec.h"
-#include "run/slurm_notes.h"
+#include "run/resume/own_spec.h"
+#include "run/launchers/slurm_notes.h"
 #include "run/supervisor.h"
-#include "run/takeover.h"
+#include "run/takeover/takeover.h"
 
 /* The gang of a site that is `via: mpirun` is launched by its agent with mpirun, unless mpirun
  * started this run as that gang. */

@@ -12,12 +12,12 @@
 #include <sys/prctl.h>
 #include <unistd.h>
 
-#include "agent/agent.h"
+#include "run/agent/agent.h"
 #include "coordinator/coordinator.h"
-#include "launch/launch.h"
-#include "report/report.h"
-#include "run/mpi_hosts.h"
-#include "base/patience.h"
+#include "jobs/launch/launch.h"
+#include "lib/report/report.h"
+#include "run/launchers/mpi_hosts.h"
+#include "lib/base/patience.h"
 
 /* of one process; a run that needs more has another problem */
 #define RESTARTS_MAX 50

@@ -2,17 +2,17 @@
 #ifndef VIADUCT_RUN_SUPERVISOR_H
 #define VIADUCT_RUN_SUPERVISOR_H
 
-#include "base/base.h"
-#include "device/device.h"
-#include "run/kubernetes.h"
-#include "run/live.h"
-#include "run/machines.h"
-#include "run/recovery.h"
+#include "lib/base/base.h"
+#include "lib/device/device.h"
+#include "run/launchers/kubernetes.h"
+#include "run/live/live.h"
+#include "run/launchers/machines.h"
+#include "run/resume/recovery.h"
 #include "run/rundirs.h"
-#include "run/slurm_run.h"
+#include "run/launchers/slurm_run.h"
 #include "run/full_disk.h"
 #include "run/uploads.h"
-#include "run/version_start.h"
+#include "run/apply/version_start.h"
 
 struct supervisor;
 struct minder { /* one process that we keep alive */

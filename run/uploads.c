@@ -8,13 +8,13 @@
 #include <time.h>
 #include <unistd.h>
 
-#include "base/base.h"
-#include "base/shell.h"
-#include "base/trees.h"
+#include "lib/base/base.h"
+#include "lib/base/text/shell.h"
+#include "lib/base/files/trees.h"
 #include "ckpt/ckpt.h"
-#include "launch/launch.h"
-#include "run/join_warning.h"
-#include "report/report.h"
+#include "jobs/launch/launch.h"
+#include "run/join/join_warning.h"
+#include "lib/report/report.h"
 
 static_assert(CHECKPOINT_STORES_MAX == REPORT_STORES_MAX, "the report has each store");
 enum { RESTART_MS = 5000, HURRY_MS = 10000, TELL_MS = 3000, LOOK_MS = 20, BEAT_MS = 1000 };

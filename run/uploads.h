@@ -3,7 +3,7 @@
 #ifndef VIADUCT_RUN_UPLOADS_H
 #define VIADUCT_RUN_UPLOADS_H
 
-#include "backup/backup.h"
+#include "ckpt/backup/backup.h"
 #include "run/rundirs.h"
 
 struct uploads { /* zeroed: none */

@@ -5,7 +5,7 @@
 #include <time.h>
 #include <unistd.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "slurm/slurm.h"
 
 struct slurm_environment slurm_environment_read(void)

@@ -3,7 +3,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "slurm/slurm.h"
 
 /* The exit code is 1 for every failure, so only the words tell them apart. */

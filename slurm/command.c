@@ -4,8 +4,8 @@
 #include <string.h>
 #include <unistd.h>
 
-#include "base/base.h"
-#include "launch/launch.h"
+#include "lib/base/base.h"
+#include "jobs/launch/launch.h"
 #include "slurm/slurm.h"
 
 #define ANSWER_BYTES_MAX (16 << 20)

@@ -4,7 +4,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "slurm/slurm.h"
 
 unsigned slurm_site_count(const struct job_spec *spec)

@@ -6,7 +6,7 @@
 #include <limits.h>
 #include <stdint.h>
 #include <stdio.h>
-#include "base/err.h"
+#include "lib/base/err.h"
 #include "jobs/jobs.h"
 
 /* Whether the path of a program probably exists in this container only, and not on the nodes
@@ -75,7 +75,7 @@ unsigned slurm_places_name(const char *names, const char *list, const char *own,
 /* Whether `scontrol -o show step` lists a step that is no agent of `own`; NULL: any step. */
 bool slurm_has_other_steps(const char *text, const struct job_spec *own);
 /* Lets each srun of the user's programs run beside the agents' steps, instead of waiting for their
- * end. Viaduct's own srun does not get that variable (launch/environment.c). */
+ * end. Viaduct's own srun does not get that variable (jobs/launch/environment.c). */
 void slurm_let_tools_overlap(void);
 /* Of a request such as "gres/gpu:h100:4,gres/shard:2". */
 unsigned slurm_gpus_in(const char *tres);

@@ -9,7 +9,7 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "slurm/slurm.h"
 
 #define ATTEMPTS 5 /* whose answers are lost */

@@ -12,28 +12,32 @@ folders=""
 while IFS=': ' read -r f others; do left[$f]=$others folders+=" $f"; done < <(MAKEFLAGS='' make -s --no-print-directory layers)
 [ -n "$folders" ] || { say "make layers names no folder"; exit 1; }
 # A training process of any kind uses client/, and that ps/: they must not drag the built-in trainer's parts along.
-for f in ps client; do left[$f]=$(echo "${left[$f]}" | tr ' ' '\n' | grep -vxE 'model|engine|data|jobs' | tr '\n' ' '); done
+for f in ps client; do left[$f]=$(echo "${left[$f]}" | tr ' ' '\n' | grep -vxE 'worker/(model|engine|data)|jobs' | tr '\n' ' '); done
 # Within a layer folders do not see each other, except that ckpt, engine, data and launch are read by the layer right of them.
 
-sources_in() { find "$@" \( -name '*.[ch]' -o -name '*.cu' -o -name '*.cuh' \) | sort; }
+sources_in() { find "$@" \( -name '*.[ch]' -o -name '*.cu' -o -name '*.cuh' \) | sort -u; }
 sources=$(sources_in $folders)
-for f in $folders; do
-    [ -d "$f" ] || { say "folder $f is missing"; continue; }
-    files=$(sources_in "$f")
-    while IFS=: read -r file _ include; do
-        target=${include#*\"} && target=${target%%\"*}
-        to=${target%%/*}
-        [ "$to" = "$target" ] && { say "$file includes \"$target\": write the folder, \"$f/$target\""; continue; }
-        [ "$to" = "$f" ] && continue
-        # Only tests compile the kernels for the host.
-        [ "$file $target" = "device/cuda/kernel.cuh tests/fake/simt_kernel.h" ] && continue
-        [[ " ${left[$f]} " = *" $to "* ]] || { say "$file includes \"$target\": $f/ may not include $to/"; continue; }
-        case "$target" in
-            base/*|net/msg.h|"$to/$to.h"|client/viaduct.h) ;;
-            *) say "$file includes \"$target\": only $to/$to.h is public" ;;
-        esac
-    done < <(grep -nE '^[[:space:]]*#[[:space:]]*include[[:space:]]*"' $files /dev/null)
-    [ -f "$f/README.md" ] && [ "$(wc -l <"$f/README.md")" -gt 40 ] && say "$f/README.md has more than 40 lines"
+# Sets $folder to the innermost of the folders that holds this path.
+folder_of() {
+    folder=$1
+    while [[ $folder = */* ]] && folder=${folder%/*} && [ -z "${left[$folder]+set}" ]; do :; done
+}
+while IFS=: read -r file _ include; do
+    target=${include#*\"} && target=${target%%\"*}
+    folder_of "$file" && f=$folder
+    folder_of "$target" && to=$folder
+    [ "$to" = "$target" ] && { say "$file includes \"$target\": write the folder, \"${file%/*}/$target\""; continue; }
+    [ "$to" = "$f" ] && continue
+    # Only tests compile the kernels for the host.
+    [ "$file $target" = "lib/device/cuda/kernel.cuh tests/fake/simt_kernel.h" ] && continue
+    [[ " ${left[$f]} " = *" $to "* ]] || { say "$file includes \"$target\": $f/ may not include $to/"; continue; }
+    case "$target" in
+        lib/base/*|lib/net/msg.h|"$to/${to##*/}.h"|client/viaduct.h) ;;
+        *) say "$file includes \"$target\": only $to/${to##*/}.h is public" ;;
+    esac
+done < <(grep -nE '^[[:space:]]*#[[:space:]]*include[[:space:]]*"' $sources /dev/null)
+for f in $(printf '%s\n' $folders | cut -d/ -f1 | sort -u); do
+    [ "$(wc -l <"$f/README.md" || echo 99)" -le 40 ] || say "$f/ needs a README.md of at most 40 lines"
 done
 
 # ---- 2. third-party headers are confined ----
@@ -57,19 +61,19 @@ confined 'unistr\.h' 2 libunistring
 confined 'jansson\.h' 10 jansson
 confined 'zlib\.h' 2 zlib
 confined 'nccl\.h' 1 NCCL
-confined 'sys/wait\.h' 1 'waiting for children (base/process.h does it)'
+confined 'sys/wait\.h' 1 'waiting for children (lib/base/process.h does it)'
 
-# Only device/cuda/ has NVIDIA's headers, calls, types and kernels. The rest of device/ may name its
-# libraries. Comments, and words for users such as "cuda:0" or cuDNN, are free.
-while read -r hit; do say "CUDA outside device/cuda/: $hit"; done < <(python3 - $sources <<'END'
+# Only device/cuda/ has NVIDIA's headers, calls, types and kernels. The rest of lib/device/ may
+# name its libraries. Comments, and words for users such as "cuda:0" or cuDNN, are free.
+while read -r hit; do say "CUDA outside lib/device/cuda/: $hit"; done < <(python3 - $sources <<'END'
 import re, sys
 TOKEN = re.compile(r"""'(?:\\.|[^'\\])'|"(?:\\.|[^"\\])*"|(/\*.*?\*/|//[^\n]*)""", re.S)
 API = r"<(cuda|cublas|cudnn|nccl|nvml)\w*\.h>|\b(cu|cuda|cublas|cudnn|nccl|nvml)[A-Z][a-z]\w*" \
       r"|\bCU[a-z]\w+|\bCU_\w+|__global__"
 LIBRARY = r"|\blib(cuda|cublas|cudnn|nccl|nvidia)[\w-]*\.so"
-for path in (p for p in sys.argv[1:] if not p.startswith("device/cuda/")):
+for path in (p for p in sys.argv[1:] if not p.startswith("lib/device/cuda/")):
     code = TOKEN.sub(lambda m: "" if m[1] else m[0], open(path, encoding="utf-8").read())
-    found = re.search(API + ("" if path.startswith("device/") else LIBRARY), code)
+    found = re.search(API + ("" if path.startswith("lib/device/") else LIBRARY), code)
     if found or path.endswith((".cu", ".cuh")):
         print(f"{path}: {found[0] if found else 'a kernel source'}")
 END
@@ -80,20 +84,20 @@ while read -r hit; do say "banned call: $hit"; done < <(grep -nE '\b(strcpy|strc
 while read -r hit; do say "exit() outside cli/: $hit"; done < <(grep -nE '[^_a-z]exit\(' $(ls $sources | grep -v '^cli/') | grep -vE '_exit\(|//|\*')
 while read -r hit; do say "unfinished: $hit"; done < <(grep -nE '\b(TODO|FIXME|XXX)\b' $sources)
 while read -r hit; do say "an error's text decides, not its code: $hit"; done < <(grep -nE '\bstr(n?(case)?cmp|(case)?str)\([^;]*\b(e|err|why|end|failure)(\.|->)text\b' $sources)
-while read -r hit; do say "decision core does I/O: $hit"; done < <(grep -nE '\b(malloc|calloc|free|open|read|write|clock_now_ms|fopen|printf|pthread_[a-z]+)\(' ps/shard*.c coordinator/core*.c ckpt/core*.c backup/core.c plan/first_view.c plan/placement.c client/core*.c client/offers.c client/snapshot_core.c net/rdma_credit.c 2>/dev/null)
+while read -r hit; do say "decision core does I/O: $hit"; done < <(grep -nE '\b(malloc|calloc|free|open|read|write|clock_now_ms|fopen|printf|pthread_[a-z]+)\(' ps/shard*.c coordinator/core/core*.c ckpt/core*.c ckpt/backup/core.c coordinator/plan/first_view.c coordinator/plan/placement.c client/core*.c client/offers.c client/snapshot_core.c lib/net/rdma_credit.c 2>/dev/null)
 
 # libviaduct.so runs inside other people's programs: there a call without memory returns an error.
-library=$(ls client/*.c collectives/*.c device/*.c device/cuda/*.c ps/host*.c ps/member.c ps/peers.c ps/ram.c net/*.c | grep -v net/http.c)
+library=$(ls client/*.c collectives/*.c lib/device/*.c lib/device/cuda/*.c ps/host*.c ps/member.c ps/peers.c ps/ram.c lib/net/*.c | grep -v lib/net/http.c)
 while read -r hit; do say "ends a training program for want of memory: $hit"; done < <(grep -nE 'CHECK\([^&|]*(!= NULL|alloc)' $library)
 
-# Names stay text in the output of every command (base/console.h). Only these files print past that.
+# Names stay text in the output of every command (text/console.h). Only these files print past that.
 only_in() {   # pattern, the files that may have it, all files
     while read -r hit; do say "a name could reach the terminal as it is: $hit"; done < <(grep -nE "$1" "${@:3}" /dev/null | grep -vE "^($2):")
 }
 only_in '\b(v?dprintf|writev?|fdopen|json_dumpfd)\(([a-z_>.-]+, )?(1|2|STD(OUT|ERR)_FILENO|fileno\(std(out|err)\)),|"/dev/(tty|stdout|stderr)"' none $sources
-only_in '\bconsole_(raw|data)\(' 'base/console\.[ch]|cli/(top|slurm_verbs)\.c|run/echo\.c' $sources
+only_in '\bconsole_(raw|data)\(' 'lib/base/text/console\.[ch]|cli/(watch/top|slurm_verbs)\.c|run/live/echo\.c' $sources
 only_in '\bconsole_(lines|list)\(|\bfwrite\(.*std(out|err)\)' \
-    'base/console\.[ch]|cli/(access_verbs|clean_verb|init_verb|rehearsal/(drill_train|rehearse_verb))\.c|run/(kubernetes|resume)\.c' $sources
+    'lib/base/text/console\.[ch]|cli/(access_verbs|clean/clean_verb|init/init_verb|rehearsal/(drill_train|rehearse_verb))\.c|run/(launchers/kubernetes|resume/resume)\.c' $sources
 only_in '(^|[^.\w_a-z])print\(|sys\.std(out|err)\.(write|buffer)' 'python/viaduct/serve/processes\.py' \
     $(find python/viaduct/{compress,serve,torchrun/export,torchrun/rehearsal,loop/rehearsal,common/rehearsal} python/viaduct/export.py -name '*.py' 2>/dev/null)
 

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Runs ruff, mypy, shellcheck and clang-tidy on the files that were added after the commit below,
-# committed or not. Older files are exempt. import-linter checks the order of the Python package.
+# committed or not. Older files are exempt, also after a move. import-linter checks the order of the
+# Python package.
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit 1
 last_exempt=833f3ff
@@ -12,6 +13,12 @@ if ! old=$(git ls-tree -r -z --name-only "$last_exempt" 2>/dev/null | tr '\0' '\
         "ones. Use a full clone (git fetch --unshallow)." >&2
     exit 1
 fi
+# A file that has moved keeps its exemption. Its includes change with it, so it may be little alike.
+renames=(-M20% -l0 --diff-filter=R --name-status)
+old=$({ echo "$old"; git log --reverse --topo-order --format= "${renames[@]}" "$last_exempt.."
+        git diff "${renames[@]}" HEAD; } | awk -F '\t' '
+    function name(path) { sub(".*/", "", path); return path }
+    NF == 1 || ($2 in old && name($2) == name($3)) { old[$NF]; print $NF }')
 now=$(git ls-files -z --cached --others --exclude-standard | tr '\0' '\n') || exit 1
 
 python=() shell=() c=()

@@ -5,20 +5,20 @@ cd "$(dirname "$0")/.." || exit 1
 if bash tests/lint.sh; then echo "ok 1 - lint"; else echo "not ok 1 - lint"; fi
 copy=$(mktemp -d)
 trap 'rm -rf "$copy"' EXIT
-mapfile -t folders < <(MAKEFLAGS='' make -s --no-print-directory layers | cut -d: -f1)
+mapfile -t folders < <(MAKEFLAGS='' make -s --no-print-directory layers | cut -d: -f1 | cut -d/ -f1 | sort -u)
 # Without the sources that the first test has read.
 tar -c --exclude='*.[ch]' --exclude='*.cu' --exclude='*_test.py' --exclude=__pycache__ \
     "${folders[@]}" Makefile packaging tests | tar -x -C "$copy"
-cp --parents base/base.h device/cuda/probe.h "$copy"    # the Makefile reads them
-printf '#include "engine/engine.h"\n#include "data/idx.h"\n' >>"$copy/client/wrong.c"
-printf 'bool down(const struct err *err)\n{\n    return strstr(err->text, "contact");\n}\n' >"$copy/base/wrong.c"
-{ printf 'void f(void)\n{\n'; yes '    g();' | head -n 71; printf '}\n'; yes '' | head -n 550; } >"$copy/base/long.c"
-printf '/* cudaStream_t */\nint n = cuInit(0);\n' >"$copy/engine/wrong.c"
-printf '#include "net/net.h"\n' >"$copy/device/cuda/wrong.cu"
+cp --parents lib/base/base.h lib/device/cuda/probe.h "$copy"    # the Makefile reads them
+printf '#include "worker/engine/engine.h"\n#include "worker/data/idx.h"\n' >>"$copy/client/wrong.c"
+printf 'bool down(const struct err *err)\n{\n    return strstr(err->text, "contact");\n}\n' >"$copy/lib/base/wrong.c"
+{ printf 'void f(void)\n{\n'; yes '    g();' | head -n 71; printf '}\n'; yes '' | head -n 550; } >"$copy/lib/base/long.c"
+printf '/* cudaStream_t */\nint n = cuInit(0);\n' >"$copy/worker/engine/wrong.c"
+printf '#include "lib/net/net.h"\n' >"$copy/lib/device/cuda/wrong.cu"
 printf 'dprintf(2, "%%s", name);\nconsole_raw(stdout, name);\nfwrite(name, 1, n, stdout);\n' >"$copy/cli/wrong.c"
 found=$(cd "$copy" && bash tests/lint.sh 2>&1 </dev/null)
 long=$found
-grep -q 'client/ may not include engine/' <<<"$found" && grep -q 'data/idx.h' <<<"$found"
+grep -q 'client/ may not include worker/engine/' <<<"$found" && grep -q 'worker/data/idx.h' <<<"$found"
 if [ $? = 0 ]; then echo "ok 2 - lint catches includes that go the wrong way"; else echo "not ok 2 - lint missed a wrong include"; fi
 grep -q "text decides.*base/wrong.c:3" <<<"$found"
 if [ $? = 0 ]; then echo "ok 3 - lint catches a decision by the text of an error"; else echo "not ok 3 - lint missed a decision by an error's text"; fi

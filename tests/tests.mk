@@ -45,11 +45,11 @@ $(TRAINERS): $B/%: $B/%.o $(LIBVIADUCT)
 	@mkdir -p $(@D) && $(CC) $(ALL_LDFLAGS) -o $@ $< -Wl,-rpath,'$$ORIGIN/../../../..' -L$(dir $(LIBVIADUCT)) -lviaduct -lm
 
 # ---- fuzzing: clang's libFuzzer with ASan and UBSan ----
-FUZZ_SRC := $(wildcard base/*.c base/security/*.c) net/msg.c net/decision.c net/mail.c net/printed.c $(wildcard coordinator/digest*.c) coordinator/log_entry.c ps/sums.c ckpt/manifest.c $(wildcard store/*.c) backup/catalog.c backup/core.c backup/request_text.c $(wildcard jobs/*.c data/*.c model/*.c) slurm/allocation.c slurm/answers.c slurm/places.c run/mpi_addresses.c export/registry_card.c
-FUZZ_SRC += $(wildcard export/registry_history*.c) export/registry_row.c export/page.c export/attempt.c export/registry_modes.c
+FUZZ_SRC := $(SRC_base) lib/net/msg.c lib/net/decision.c lib/net/mail.c lib/net/printed.c $(wildcard coordinator/log/digest*.c) coordinator/log/log_entry.c ps/sums.c ckpt/manifest.c $(wildcard lib/store/*.c) ckpt/backup/catalog.c ckpt/backup/core.c ckpt/backup/request_text.c $(SRC_jobs) $(SRC_data) $(SRC_model) slurm/allocation.c slurm/answers.c slurm/places.c run/launchers/mpi_addresses.c export/registry/registry_card.c
+FUZZ_SRC += $(wildcard export/registry/registry_history*.c) export/registry/registry_row.c export/page.c export/attempt.c export/registry/registry_modes.c
 FUZZ_SRC += export/labels.c export/serving.c $(wildcard cli/batch/*.c)
-FUZZ_SRC += ps/relay.c ps/spool.c ps/mail_sums.c net/buffer.c
-FUZZ_SRC += backup/pool.c backup/pool_names.c backup/contents.c
+FUZZ_SRC += ps/relay.c ps/spool.c ps/mail_sums.c lib/net/buffer.c
+FUZZ_SRC += ckpt/backup/pool.c ckpt/backup/pool_names.c ckpt/backup/contents.c
 FUZZ_SRC += $(filter-out ckpt/manifest.c,$(wildcard ckpt/*.c))
 FUZZERS := $(patsubst tests/fuzz/%_fuzz.c,build/fuzz/%,$(wildcard tests/fuzz/*_fuzz.c))
 FUZZ_FLAGS := -g1 -O1 -fsanitize=address,undefined -fno-sanitize-recover=undefined

@@ -1,7 +1,7 @@
 /* A worker tests its GPU with its own model and data, and steps down until a test passes. */
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "worker/worker.h"
 
 /* Less than a second of a core. A repeated test has the same lane as the first, so a healthy GPU

@@ -3,7 +3,7 @@
 #include <math.h>
 #include <stdlib.h>
 
-#include "optim/optim.h"
+#include "lib/optim/optim.h"
 
 static int copy(const struct learner *l, void *to, const void *from, bool to_host,
                 size_t size_bytes, struct err *err)

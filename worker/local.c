@@ -7,8 +7,8 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/base.h"
-#include "optim/optim.h"
+#include "lib/base/base.h"
+#include "lib/optim/optim.h"
 #include "worker/learner.h"
 
 struct own { /* of the lane that computes on a slot */

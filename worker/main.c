@@ -7,10 +7,10 @@
 #include <sys/prctl.h>
 #include <unistd.h>
 
-#include "base/base.h"
-#include "base/patience.h"
+#include "lib/base/base.h"
+#include "lib/base/patience.h"
 #include "client/viaduct.h"
-#include "launch/launch.h"
+#include "jobs/launch/launch.h"
 #include "worker/pool.h"
 #include "worker/worker.h"
 
@@ -423,7 +423,7 @@ static void close_engine(struct rank *r)
     r->local = NULL;
 }
 
-/* Only the plan tells whether the run has uneven epochs (base/ledger.h). Their lanes can be larger
+/* Only the plan tells whether the run has uneven epochs (ledger.h). Their lanes can be larger
  * than the spec's, and step 0 has the largest. */
 static int fit_engine(struct rank *r, struct err *err)
 {

@@ -3,7 +3,7 @@
 #ifndef VIADUCT_WORKER_POOL_H
 #define VIADUCT_WORKER_POOL_H
 
-#include "base/err.h"
+#include "lib/base/err.h"
 
 struct pool;
 int pool_open(unsigned threads, struct pool **out, struct err *err);

@@ -2,7 +2,7 @@
  * same ones with other processes in between. */
 #include <stdlib.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "worker/learner.h"
 #include "worker/pool.h"
 #include "worker/worker.h"

@@ -2,7 +2,7 @@
  * memory of its own. */
 #include <stdlib.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "worker/worker.h"
 
 struct staging {

@@ -1,7 +1,7 @@
 /* What a spec trains. */
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "worker/worker.h"
 
 static void configure(struct trainee *t, const struct job_spec *s)

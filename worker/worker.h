@@ -5,8 +5,8 @@
 #define VIADUCT_WORKER_WORKER_H
 
 #include "client/viaduct.h"
-#include "data/data.h"
-#include "engine/engine.h"
+#include "worker/data/data.h"
+#include "worker/engine/engine.h"
 #include "jobs/jobs.h"
 
 /* `viaduct worker --run DIR --site NAME --rank R --incarnation I` */
@@ -34,7 +34,7 @@ struct choice {
     bool required;      /* the CPU is no alternative */
 };
 /* Replaces the CPU in t->device with the GPU, unless that fails its tests and is not required.
- * ERR_TEMPORARY: the GPU failed, and the next start may do better (device/trust.h). */
+ * ERR_TEMPORARY: the GPU failed, and the next start may do better (lib/device/trust.h). */
 int choose_device(struct trainee *t, const struct job_spec *spec, const struct choice *c,
                   struct err *err);
 /* The tests again. Pass the result to proof_repeated. */

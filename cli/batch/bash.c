@@ -2,7 +2,7 @@
 #include <ctype.h>
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "cli/batch/private.h"
 
 const char *bash_value(const struct bash_state *s, const char *name)

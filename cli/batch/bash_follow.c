@@ -2,7 +2,7 @@
 #include <limits.h>
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "cli/batch/private.h"
 
 struct walk {

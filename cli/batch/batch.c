@@ -3,7 +3,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "cli/batch/private.h"
 
 #define ARENA_BYTES (16U << 20)

@@ -1,12 +1,12 @@
 /* What a batch script of Slurm asks for, and which program it starts.
  *
  * Nothing of the script runs. These files do no I/O, and do not know which keys a spec allows.
- * `cli/init_batch.c` asks the loader, and leaves out what it refuses. A value that only the job
+ * `init/init_batch.c` asks the loader, and leaves out what it refuses. A value that only the job
  * knows becomes `CHANGE_ME`. Each line that may matter and is not in the spec gets a note. */
 #ifndef VIADUCT_CLI_BATCH_BATCH_H
 #define VIADUCT_CLI_BATCH_BATCH_H
 
-#include "base/arena.h"
+#include "lib/base/arena.h"
 
 #define BATCH_BYTES_MAX (256U << 10)
 #define BATCH_WORDS_MAX 512

@@ -3,7 +3,7 @@
 #include <string.h>
 #include <strings.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "cli/batch/private.h"
 
 #define DIRECTIVE "#SBATCH"

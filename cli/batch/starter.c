@@ -1,7 +1,7 @@
 /* From the command that starts all ranks to the command of one rank. */
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "cli/batch/private.h"
 
 #define PYTHON_FLAGS "-u|-B|-O|-OO"

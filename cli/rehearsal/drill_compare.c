@@ -3,10 +3,10 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "cli/rehearsal/drill.h"
 #include "cli/json_fields.h"
-#include "report/report.h"
+#include "lib/report/report.h"
 
 #define TOLERANCE 1e-3         /* another processor rounds in another way */
 #define TOLERANCE_INEXACT 1e-6 /* other random numbers may come within TOLERANCE by chance */

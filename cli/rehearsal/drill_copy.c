@@ -6,12 +6,12 @@
 #include <string.h>
 #include <unistd.h>
 
-#include "backup/backup.h"
-#include "base/base.h"
-#include "base/shell.h"
-#include "base/trees.h"
+#include "ckpt/backup/backup.h"
+#include "lib/base/base.h"
+#include "lib/base/text/shell.h"
+#include "lib/base/files/trees.h"
 #include "cli/rehearsal/drill.h"
-#include "launch/launch.h"
+#include "jobs/launch/launch.h"
 
 static bool has(const char *dir, const char *name)
 {

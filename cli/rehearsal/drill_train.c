@@ -6,12 +6,12 @@
 #include <time.h>
 #include <unistd.h>
 
-#include "base/base.h"
-#include "base/console.h"
+#include "lib/base/base.h"
+#include "lib/base/text/console.h"
 #include "cli/rehearsal/drill.h"
 #include "cli/json_fields.h"
-#include "launch/launch.h"
-#include "report/report.h"
+#include "jobs/launch/launch.h"
+#include "lib/report/report.h"
 
 #define JOB_ID_BYTES 8
 #define POLL_NS 20000000

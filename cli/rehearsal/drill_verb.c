@@ -3,10 +3,10 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/base.h"
-#include "base/trees.h"
+#include "lib/base/base.h"
+#include "lib/base/files/trees.h"
 #include "cli/rehearsal/drill.h"
-#include "launch/launch.h"
+#include "jobs/launch/launch.h"
 
 #define STEPS_DEFAULT 8
 #define STEPS_MAX 100000

@@ -8,10 +8,10 @@
 #include <time.h>
 #include <unistd.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "cli/rehearsal/rehearse.h"
 #include "jobs/jobs.h"
-#include "launch/launch.h"
+#include "jobs/launch/launch.h"
 #include "run/run.h"
 
 #define PATH_BYTES (PATH_MAX + 100)

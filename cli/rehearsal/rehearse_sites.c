@@ -1,10 +1,10 @@
 /* Chooses the sites of a rehearsal, and their ranks on this machine. */
 #include <stdlib.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "cli/rehearsal/rehearse.h"
 #include "jobs/jobs.h"
-#include "launch/launch.h"
+#include "jobs/launch/launch.h"
 
 #define FEW_RANKS 2
 

@@ -5,12 +5,12 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/base.h"
-#include "base/console.h"
-#include "base/trees.h"
+#include "lib/base/base.h"
+#include "lib/base/text/console.h"
+#include "lib/base/files/trees.h"
 #include "cli/cli.h"
 #include "cli/rehearsal/rehearse.h"
-#include "launch/launch.h"
+#include "jobs/launch/launch.h"
 
 #define STEPS_DEFAULT 16
 #define STEPS_MIN 3 /* a kill, a stop, and a step that shows what came of them */

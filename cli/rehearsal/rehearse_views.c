@@ -8,10 +8,10 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "cli/rehearsal/rehearse.h"
 #include "jobs/jobs.h"
-#include "launch/launch.h"
+#include "jobs/launch/launch.h"
 
 /* The real path of checkpoint.folder, whose last parts need not exist. */
 static int find_saves(const struct job_spec *spec, char out[PATH_MAX], struct err *err)

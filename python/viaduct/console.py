@@ -1,4 +1,4 @@
-"""What the Python part of a command prints stays text, as base/console.h has it for the C part."""
+"""What the Python part of a command prints stays text, as text/console.h has it for the C part."""
 from __future__ import annotations
 
 import io
@@ -6,7 +6,7 @@ import re
 import sys
 from typing import TextIO
 
-# The characters of text_plain() in base/log.c. Surrogates stand for bytes that are not UTF-8.
+# The characters of text_plain() in lib/base/log.c. Surrogates stand for bytes that are not UTF-8.
 _CONTROLS = re.compile("[\0-\x08\n-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069"
                        "\ud800-\udfff]")
 _COLOURS_AND_MOVES = re.compile(r"\x1b\[[0-9;]*[mAK]")

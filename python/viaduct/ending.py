@@ -1,7 +1,7 @@
 """Ends a script by an exception, so that its `finally` blocks and atexit handlers run.
 
 The agent kills a rank that is in the way of a restart or of the run's end. One that has said that
-it only cleans up gets time for that (agent/endings.c).
+it only cleans up gets time for that (run/agent/endings.c).
 """
 from __future__ import annotations
 

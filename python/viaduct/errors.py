@@ -21,8 +21,8 @@ from .ending import exit_now
 
 GANG_OVER = -11     # of viaduct.h: this launch of the ranks is over, the agent starts another
 JOB_FAILED = -3
-FAULTY_SITE = -8    # coordinator/core_errors.c
-MAY_PASS, UNKNOWN_CAUSE = -7, -11       # coordinator/core_errors.c
+FAULTY_SITE = -8    # coordinator/core/core_errors.c
+MAY_PASS, UNKNOWN_CAUSE = -7, -11       # coordinator/core/core_errors.c
 TEXT_MAX = 400      # characters; the rank's name and the script's line must fit into a message too
 EXIT_AGAIN = 75     # tells the agent that the process is to be started again
 # In the texts of libviaduct, PyTorch, cuBLAS, cuDNN and Triton. Their types do not tell.

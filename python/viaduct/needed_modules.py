@@ -149,4 +149,4 @@ def absent_for(site_dir: str, words: Sequence[str]) -> list[str]:
 
 
 if __name__ == "__main__" and (_names := absent_for(sys.argv[1], sys.argv[2:])):
-    print(f"\nabsent modules: {', '.join(_names)}")     # run/join_needs.c
+    print(f"\nabsent modules: {', '.join(_names)}")     # run/join/join_needs.c

@@ -73,7 +73,7 @@ def _allow_files(ranks: int) -> None:
 
 
 def prepare() -> None:
-    """Reads the variables of launch/torchrun.c."""
+    """Reads the variables of jobs/launch/torchrun.c."""
     global _store
     if "MASTER_PORT" not in os.environ or not dist.is_available() or dist.is_initialized():
         return

@@ -79,9 +79,13 @@ class Build:
         return subprocess.Popen([self.program, *map(str, args)], cwd=cwd, start_new_session=True,
                                 env=env, stdin=subprocess.DEVNULL)
 
+    def header(self, name):
+        """Returns its text. Releases up to 688b4386 have no folder lib/."""
+        return (self.tree / ("lib" if (self.tree / "lib").is_dir() else "") / name).read_text()
+
     def start_slowly(self, *args, cwd):
         """A run that leaves the CPU to others. The first release cannot be slowed down."""
-        slow = "name:slow" in (self.tree / "base/failpoint.h").read_text()
+        slow = "name:slow" in self.header("base/failpoint.h")
         return self.start(*args, cwd=cwd, failpoint="worker-lanes:slow:50" if slow else None)
 
     def train(self, folder, *args, failpoint=None):

@@ -82,9 +82,8 @@ def kinds_in_source(root):
         if re.search("notice|tell", source := path.read_text()):
             prefix = PREFIXES.get(str(path.relative_to(package)), "")
             found.update(prefix + kind for kind in kinds_in_python(source, constants_in))
-    for path in root.glob("*/*.c"):
-        if path.parent.name not in ("build", "tests"):
-            found |= kinds_in_c(path.read_text())
+    for path in harness.c_sources():
+        found |= kinds_in_c(path.read_text())
     return found - INTERNAL
 
 
@@ -105,7 +104,7 @@ def rows(page):
 def test_the_index_has_each_notice_of_the_source_once(root, rows):
     listed = [kind for row in rows for kind in re.findall(f"`({KIND})`", row[0])]
     sent = kinds_in_source(root)
-    assert not sorted(sent - set(listed)), "add these to base/notice_kinds.c"
+    assert not sorted(sent - set(listed)), "add these to lib/base/notice_kinds.c"
     assert not sorted(set(listed) - sent), "no source sends these, or not in a form known here"
     assert len(listed) == len(sent)
 
@@ -115,7 +114,7 @@ def test_each_row_has_a_cause(rows):
 
 
 def test_the_index_marks_the_kinds_that_stop(root, rows):
-    table = re.findall(r'\{"(.+)", NOTICE_STOPS', (root / "base/notice_kinds.c").read_text())
+    table = re.findall(r'\{"(.+)", NOTICE_STOPS', (root / "lib/base/notice_kinds.c").read_text())
     marked = [kind for row in rows if row[1].startswith("**Stop.**")
               for kind in re.findall(f"`({KIND})`", row[0])]
     assert table and sorted(marked) == sorted(table)    # so no row that stops has several kinds

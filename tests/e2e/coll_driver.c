@@ -11,9 +11,9 @@
 #include <time.h>
 #include <unistd.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "collectives/collectives.h"
-#include "net/net.h"
+#include "lib/net/net.h"
 
 #define JOB "driver"
 

@@ -10,14 +10,14 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
-#include "base/base.h"
-#include "base/folder_lock.h"
-#include "base/security/access.h"
+#include "lib/base/base.h"
+#include "lib/base/files/folder_lock.h"
+#include "lib/base/security/access.h"
 #include "ckpt/files.h"
-#include "coordinator/log.h"
-#include "export/registry_db.h"
-#include "export/registry_sql.h"
-#include "net/net.h"
+#include "coordinator/log/log.h"
+#include "export/registry/registry_db.h"
+#include "export/registry/registry_sql.h"
+#include "lib/net/net.h"
 
 #define TEXT_BYTES 200
 #define ROUNDS 40

@@ -17,9 +17,9 @@
 #include <time.h>
 #include <unistd.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "client/viaduct.h"
-#include "device/device.h"
+#include "lib/device/device.h"
 
 static const struct viaduct_tensor tensors[] = {
     {.name = "embedding", .dim_count = 1, .dims = {66001}},

@@ -38,6 +38,12 @@ _port_holders = []
 random.seed(int(os.environ.get("VIADUCT_TEST_SEED", "1")))
 
 
+def c_sources():
+    """Returns all C files of the product."""
+    tops = {path.parent for path in ROOT.glob("*/README.md")} - {ROOT / "tests", ROOT / "bench"}
+    return sorted(path for top in tops for path in top.rglob("*.c"))
+
+
 def test(name, ok, why=""):
     """One TAP line; returns ok."""
     global _tests, _failed

@@ -6,9 +6,9 @@
 #include <stdio.h>
 #include <string.h>
 
-#include "base/base.h"
-#include "base/rundir.h"
-#include "net/net.h"
+#include "lib/base/base.h"
+#include "lib/base/rundir/rundir.h"
+#include "lib/net/net.h"
 
 #define PATIENCE_MS 4000
 

@@ -19,7 +19,7 @@ from harness import (ROOT, environment, events, finish, logs, one_site, paced, p
                      run, skip, start, step_of, test, tiny_spec, two_sites, viaduct, workspace)
 from shippers import check_shippers
 
-MONITORING = ROOT / "report" / "monitoring"
+MONITORING = ROOT / "packaging" / "monitoring"
 LONG = {"steps": 1000000, "batch": 128, "lanes": 8, "seed": 7, "optimizer": {"name": "adamw", "lr": 0.001}}
 
 # Prometheus scrapes twice a second, and each query costs CPU.

@@ -8,7 +8,7 @@ from fnmatch import fnmatch
 
 from harness import ROOT, skip, test
 
-MONITORING = ROOT / "report" / "monitoring"
+MONITORING = ROOT / "packaging" / "monitoring"
 
 
 def lookup(doc, path):

@@ -12,7 +12,7 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
-#include "base/err.h"
+#include "lib/base/err.h"
 #include "client/checkpoints.h"
 #include "client/link.h"
 

@@ -47,10 +47,8 @@ def texts_of(path: Path) -> Iterator[str]:
 
 
 def test_no_message_has_a_private_word() -> None:
-    paths = [path for pattern in ("*/*.c", "base/*/*.c", "cli/*/*.c", "device/*/*.c", "report/*.js",
-                                  "python/viaduct/**/*.py")
-             for path in harness.ROOT.glob(pattern)
-             if path.parent.name not in ("tests", "bench", "build")]
+    paths = [*harness.c_sources(), *harness.ROOT.glob("lib/report/*.js"),
+             *harness.ROOT.glob("python/viaduct/**/*.py")]
     messages = [(path, text) for path in paths for text in texts_of(path)
                 if " " in text and not text.startswith(FOR_DEVELOPERS)]
     wrong = [f"{path}: {word}: {text}" for path, text in messages for word in private_words(text)]

@@ -61,5 +61,5 @@ $(eval $(call FAKE_LIBRARY,nccl,libnccl.so.2,$B/fake/libcuda.so.1))
 $(eval $(call FAKE_LIBRARY,cublasLt,libcublasLt.so.13,$B/fake/libcuda.so.1,$(OWN_CALLS)))
 $(eval $(call FAKE_LIBRARY,cudnn,libcudnn.so.9,$B/fake/libcuda.so.1,$(OWN_CALLS)))
 CFLAGS_FILE_tests/fake/real_libraries_test += $(CUDA_CFLAGS)
-$B/tests/fake/real_libraries_test: $B/device/cuda/cublas.o $B/device/cuda/cudnn.o
+$B/tests/fake/real_libraries_test: $B/lib/device/cuda/cublas.o $B/lib/device/cuda/cudnn.o
 endif

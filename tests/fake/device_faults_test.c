@@ -12,9 +12,9 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
-#include "base/base.h"
-#include "base/plugin.h"
-#include "device/device_ops.h"
+#include "lib/base/base.h"
+#include "lib/base/plugin.h"
+#include "lib/device/device_ops.h"
 #include "tests/fake/driver.h"
 
 #define BYTES 4096

@@ -5,9 +5,9 @@ $(GPU_BENCHES): $B/%: $B/%.o $(CLOSURE_client:%=$B/lib/%.a)
 
 # A second fake driver, with the kernels that mutants.py writes. An index outside a local array
 # traps, so that no mutant depends on the layout of the stack.
-MUTANT_OBJ := $(patsubst %.cu,$B/mutants/%.o,$(wildcard device/cuda/*.cu))
-$B/mutants/written: tests/fake/mutants.py $(wildcard device/cuda/*.cu device/cuda/*.cuh)
-	@mkdir -p $(@D)/device/cuda && python3 $< $(@D)/device/cuda && touch $@
+MUTANT_OBJ := $(patsubst %.cu,$B/mutants/%.o,$(wildcard lib/device/cuda/*.cu))
+$B/mutants/written: tests/fake/mutants.py $(wildcard lib/device/cuda/*.cu lib/device/cuda/*.cuh)
+	@mkdir -p $(@D)/lib/device/cuda && python3 $< $(@D)/lib/device/cuda && touch $@
 $(MUTANT_OBJ): %.o: $B/mutants/written
 	@echo "  CXX $*.cu"
 	@$(CXX) -I$B/mutants $(SIMT_CXXFLAGS) -O1 -g0 -w -fsanitize=bounds \

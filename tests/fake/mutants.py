@@ -13,7 +13,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 BUILD = ROOT / "build/release"
-SOURCES = sorted([*ROOT.glob("device/cuda/*.cu"), *ROOT.glob("device/cuda/*.cuh")])
+SOURCES = sorted([*ROOT.glob("lib/device/cuda/*.cu"), *ROOT.glob("lib/device/cuda/*.cuh")])
 TESTS = {  # of each source: the program in tests/gpu, and its argument
     "checksum.cu": ("kernels_test", "test_checksums*"),
     "codecs.cu": ("kernels_test", "test_codecs*"),

@@ -6,7 +6,7 @@
 #include <cudnn.h>
 #include <dlfcn.h>
 
-#include "device/cuda/products.h"
+#include "lib/device/cuda/products.h"
 
 static struct err e;
 static void *real; /* the library that was loaded last */

@@ -19,7 +19,7 @@
 #define VIADUCT_TESTS_FAKE_SIMT_H
 
 #include <stddef.h>
-#include "device/kernel_abi.h"
+#include "lib/device/kernel_abi.h"
 
 struct simt_kernel {
     const char *name;

@@ -11,7 +11,7 @@ SIMT_CXXFLAGS := -x c++ -std=c++20 -I. -fPIC -fvisibility=hidden -ffp-contract=o
     -fno-strict-aliasing -fno-exceptions -fno-rtti -Wall -Wextra -Werror -Wshadow \
     -Wno-unknown-pragmas $(SIMT_TLS) $(CFLAGS_$(MODE)) $(SIMT_FLAGS_$(MODE))
 SIMT_LAYER := $B/tests/fake/simt.o $B/tests/fake/simt_global.o
-SIMT_OBJ := $(SIMT_LAYER) $(patsubst %.cu,$B/simt/%.o,$(wildcard device/cuda/*.cu))
+SIMT_OBJ := $(SIMT_LAYER) $(patsubst %.cu,$B/simt/%.o,$(wildcard lib/device/cuda/*.cu))
 
 $B/simt/%.o: %.cu
 	@mkdir -p $(@D)

@@ -2,7 +2,7 @@
 #include <stdio.h>
 #include <string.h>
 
-#include "device/cuda/kernel.cuh"
+#include "lib/device/cuda/kernel.cuh"
 
 #define THREADS 64u
 #define BLOCKS 2u

@@ -2,8 +2,8 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/security/audit.h"
-#include "base/security/patterns.h"
+#include "lib/base/security/audit.h"
+#include "lib/base/security/patterns.h"
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)

@@ -1,8 +1,8 @@
 /* A model card, as the registry reads it: what is taken has hashes, and a folder in the run. */
 #include <string.h>
 
-#include "base/base.h"
-#include "export/registry_db.h"
+#include "lib/base/base.h"
+#include "export/registry/registry_db.h"
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)

@@ -1,9 +1,9 @@
 /* The input chooses the file that a peer passes, and then what that peer does with it and which
  * cells it names. The receiver reads both ends of each payload that it accepts. */
-#include "net/cells.c" /* NOLINT(bugprone-suspicious-include): it checks the inside */
+#include "lib/net/cells.c" /* NOLINT(bugprone-suspicious-include): it checks the inside */
 
-#include "base/base.h"
-#include "net/msg.h"
+#include "lib/base/base.h"
+#include "lib/net/msg.h"
 
 static void receive(struct cells_in *in, int fd, struct reader *r)
 {

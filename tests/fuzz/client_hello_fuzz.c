@@ -2,8 +2,8 @@
  * settled does not change when more bytes come. */
 #include <string.h>
 
-#include "base/err.h"
-#include "net/client_hello.c" /* the one file under test */
+#include "lib/base/err.h"
+#include "lib/net/client_hello.c" /* the one file under test */
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)

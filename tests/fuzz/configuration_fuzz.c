@@ -4,8 +4,8 @@
 #include <string.h>
 
 #include "jobs/names.h"
-#include "base/security/credentials.h"
-#include "jobs/travel.h"
+#include "lib/base/security/credentials.h"
+#include "jobs/travel/travel.h"
 
 static void check_name(void *arg, enum name_kind kind, const char *name)
 {

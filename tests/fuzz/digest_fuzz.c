@@ -1,9 +1,9 @@
 /* Both parts of the digest in a decision log. What is read can be written again. */
 #include <stdlib.h>
 
-#include "coordinator/core_private.h"
-#include "coordinator/digest.h"
-#include "coordinator/shell.h"
+#include "coordinator/core/core_private.h"
+#include "coordinator/log/digest.h"
+#include "coordinator/shell/shell.h"
 
 static void code(struct codec *c, struct history *history, struct core *core)
 {

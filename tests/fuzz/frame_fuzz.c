@@ -2,8 +2,8 @@
  * length. */
 #include <stdlib.h>
 
-#include "base/err.h"
-#include "net/msg.h"
+#include "lib/base/err.h"
+#include "lib/net/msg.h"
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)

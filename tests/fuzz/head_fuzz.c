@@ -2,8 +2,8 @@
  * limits are met too. What decodes must encode again. */
 #include <string.h>
 
-#include "base/checksum.h"
-#include "net/frame.c" /* the one file under test */
+#include "lib/base/checksum.h"
+#include "lib/net/frame.c" /* the one file under test */
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)

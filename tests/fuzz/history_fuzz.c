@@ -1,6 +1,6 @@
 /* The history in a registry's copy: what is taken has safe names, and each alias has a version. */
-#include "base/base.h"
-#include "export/registry_history.h"
+#include "lib/base/base.h"
+#include "export/registry/registry_history.h"
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)

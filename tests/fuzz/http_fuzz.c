@@ -1,7 +1,7 @@
 /* The head of a request at the metrics listener. A verdict stands when more bytes come, and what is
  * whole is in its limits. */
-#include "base/err.h"
-#include "net/http_head.c" /* the one file under test */
+#include "lib/base/err.h"
+#include "lib/net/http_head.c" /* the one file under test */
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)

@@ -3,7 +3,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/proxy.h"
+#include "lib/base/proxy.h"
 
 static void as_variables(const char *text)
 {

@@ -2,9 +2,9 @@
  * the verbs calls and the buffers rely on, and encodes to the same bytes. */
 #include <string.h>
 
-#include "base/err.h"
-#include "net/msg.h"
-#include "net/rdma_credit.c"
+#include "lib/base/err.h"
+#include "lib/net/msg.h"
+#include "lib/net/rdma_credit.c"
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)

@@ -1,6 +1,6 @@
 /* The input is a series of events at a relay: messages of any kind over eight connections, their
  * ends, and time. What it sends can be encoded, and in the end it holds nothing. */
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "ps/relay.h"
 
 static void on_ready(void *peer)

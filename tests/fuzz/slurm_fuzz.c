@@ -2,8 +2,8 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/base.h"
-#include "run/mpi_addresses.h"
+#include "lib/base/base.h"
+#include "run/launchers/mpi_addresses.h"
 #include "slurm/slurm.h"
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);

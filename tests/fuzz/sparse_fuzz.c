@@ -2,7 +2,7 @@
  * accepts. Input: encoding, first block, block count, then payloads one after the other. */
 #include <math.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "ps/sums.h"
 
 enum { HEAD_BYTES = 3, PAYLOADS = 3 };

@@ -2,8 +2,8 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "backup/pool.h"
-#include "store/private.h"
+#include "ckpt/backup/pool.h"
+#include "lib/store/private.h"
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 

@@ -2,12 +2,12 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/base.h"
-#include "base/heard.h"
-#include "base/plain.h"
-#include "base/security/token_text.h"
-#include "base/text_file.h"
-#include "base/rows.h"
+#include "lib/base/base.h"
+#include "lib/base/rundir/heard.h"
+#include "lib/base/text/plain.h"
+#include "lib/base/security/token_text.h"
+#include "lib/base/text/text_file.h"
+#include "lib/base/text/rows.h"
 #include "export/labels.h"
 
 static void check_row(void *arg, const char *text)

@@ -4,8 +4,8 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/base.h"
-#include "base/topk.h"
+#include "lib/base/base.h"
+#include "lib/base/training/topk.h"
 
 enum { HEAD_BYTES = 3 };
 

@@ -1,7 +1,7 @@
 /* The image of a version. No accepted name leads out of its folder. */
 #include <string.h>
 
-#include "jobs/pack.h"
+#include "jobs/travel/pack.h"
 
 static void check_name(void *arg, const struct version_change *c)
 {

@@ -5,8 +5,8 @@
 #include <stdio.h>
 #include <stdlib.h>
 
-#include "base/base.h"
-#include "device/device.h"
+#include "lib/base/base.h"
+#include "lib/device/device.h"
 
 #define BENCH_DEVICE "cuda:0"
 

@@ -3,7 +3,7 @@
 
 #include <pthread.h>
 
-#include "device/device.h"
+#include "lib/device/device.h"
 
 #define N 5000u
 #define BYTES (N * sizeof(float))

@@ -4,7 +4,7 @@
 
 #include <math.h>
 
-#include "engine/engine.h"
+#include "worker/engine/engine.h"
 
 enum { SLOTS = 3, SAMPLES = 6, LANES = 3 };
 #define TOLERANCE 3e-4 /* relative to the largest value of a tensor */

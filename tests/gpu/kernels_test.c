@@ -6,9 +6,9 @@
 #include <float.h>
 #include <math.h>
 
-#include "base/magnitude.h"
-#include "device/device_ops.h"
-#include "optim/optim.h"
+#include "lib/base/training/magnitude.h"
+#include "lib/device/device_ops.h"
+#include "lib/optim/optim.h"
 
 static struct device *device;
 static struct stream *stream;

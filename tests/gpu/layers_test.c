@@ -1,10 +1,10 @@
-/* Each layer of device/layers.h against its twin, a plain loop in double. Each array is an
+/* Each layer of lib/device/layers.h against its twin, a plain loop in double. Each array is an
  * allocation of its exact size, and results start as NaNs. An argument selects tests by name. */
 #include "tests/unit/unit.h"
 
 #include <math.h>
 
-#include "device/device.h"
+#include "lib/device/device.h"
 
 #define OWN 1e-5     /* tolerance of our kernels, relative to the largest value of an array */
 #define LIBRARY 1e-4 /* admits Winograd convolutions, but not TF32 */

@@ -11,7 +11,7 @@
 #include <unistd.h>
 
 #include "collectives/nccl.h"
-#include "net/net.h"
+#include "lib/net/net.h"
 #include "tests/unit/collectives/split_parts.h"
 #include "tests/unit/unit.h"
 

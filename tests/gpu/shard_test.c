@@ -3,7 +3,7 @@
 #include <pthread.h>
 #include <unistd.h>
 
-#include "base/shm.h"
+#include "lib/base/rundir/shm.h"
 #include "tests/unit/ps/host_rig.h"
 
 enum { WEIGHT, BIAS, FROZEN, MEAN, SCALE, COUNTER, LAST, TENSORS, FINITE = TENSORS };

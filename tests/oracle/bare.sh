@@ -2,7 +2,7 @@
 # Sourced by tests with a temporary $dir, after `make bundle`. `bare COMMAND` runs in the unpacked
 # bundle as in a minimal container: PATH has a shell, a few basic tools, and a Python that has only
 # PyTorch and its dependencies.
-version=$(sed -n 's/^#define VIADUCT_VERSION "\(.*\)"/\1/p' base/base.h)
+version=$(sed -n 's/^#define VIADUCT_VERSION "\(.*\)"/\1/p' lib/base/base.h)
 mkdir "${dir:?}/bundle" && build/venv-oracle/bin/python -m venv --without-pip "$dir/venv" &&
     tar --zstd -xf build/bundle/viaduct-"$version"-*.tar.zst -C "$dir/bundle" --strip-components=1 ||
     exit 1

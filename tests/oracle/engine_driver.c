@@ -4,8 +4,8 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/base.h"
-#include "optim/optim.h"
+#include "lib/base/base.h"
+#include "lib/optim/optim.h"
 #include "worker/worker.h"
 
 static int write_floats(const char *dir, const char *name, const void *p, size_t bytes,

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# report/monitoring/dashboard.json as Grafana's own types read it: what they do not know, or read differently, is a finding. Prints TAP.
+# packaging/monitoring/dashboard.json as Grafana's own types read it: what they do not know, or read differently, is a finding. Prints TAP.
 set -u
 cd "$(dirname "$0")/../.." || exit 1
 bash tests/oracle/venv.sh tools >&2 || exit 1

@@ -28,7 +28,7 @@ def lost(before, after, path=""):
 
 
 plugins.register_default_plugins()
-board = json.loads((ROOT / "report/monitoring/dashboard.json").read_text())
+board = json.loads((ROOT / "packaging/monitoring/dashboard.json").read_text())
 again = json.loads(JSONEncoder(sort_keys=True).encode(Dashboard.from_json(board)))
 found = set(lost(board, again))
 test(f"Grafana's types take all of the dashboard's {len(board['panels'])} panels", found <= NOT_IN_THE_TYPES and len(again["panels"]) == len(board["panels"]) > 30,

@@ -70,7 +70,7 @@ def patterns_for(path: str, folders: dict[str, list[str]]) -> list[str]:
     """Returns patterns for the tests of the path's folder. The longest fitting row counts."""
     row = max((beginning for beginning in folders if path.startswith(beginning)), key=len,
               default="")
-    return [*folders.get(row, []), f"tests/unit/{path.split('/')[0]}/*"]
+    return [*folders.get(row, []), *(f"tests/unit/{name}/*" for name in path.split("/")[:-1][:2])]
 
 
 def chosen(changed: list[str], sources: list[str], folders: dict[str, list[str]],

@@ -35,7 +35,8 @@ def test_each_row_names_files_and_programs(changed, programs, files):
 
 def test_each_folder_has_a_row_and_each_program_a_folder(changed, programs, files):
     folders = changed.read_folders()
-    tops = {path.split("/")[0] + "/" for path in files if "/" in path} - {"tests/"}
+    tops = {path.split("/")[0] + "/" for path in files if "/" in path} - {"tests/", "lib/"}
+    tops |= {"/".join(path.split("/")[:2]) + "/" for path in fnmatch.filter(files, "lib/*/*")}
     packages = {path.removesuffix("__init__.py")
                 for path in fnmatch.filter(files, "python/viaduct/*/__init__.py")
                 if path.count("/") == 3}

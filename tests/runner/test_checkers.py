@@ -11,7 +11,7 @@ FAULTS = {
     "mypy": ("python/viaduct/planted.py", "python/viaduct/library.py", 'PLANTED: int = "one"\n',
              "[assignment]"),
     "shellcheck": ("tests/planted.sh", "tests/deps.sh", "#!/bin/sh\nrm $1\n", "SC2086"),
-    "clang-tidy": ("tests/unit/base/planted.c", "base/lanes.c",
+    "clang-tidy": ("tests/unit/base/planted.c", "lib/base/training/lanes.c",
                    "int planted(void)\n{\n    int *none = 0;\n    return *none;\n}\n",
                    "NullDereference"),
 }
@@ -74,8 +74,9 @@ def test_old_files_are_exempt_also_when_new_ones_use_them(scratch):
     for _, old, fault, _ in FAULTS.values():
         with (scratch / old).open("a") as file:
             file.write(fault)
+    git(scratch, "mv", FAULTS["clang-tidy"][1], "lib/base/text")
     (scratch / "python/viaduct/planted.py").write_text("from . import run\n\nprint(run)\n")
-    (scratch / "base/planted.c").write_text('#include "base/lanes.h"\n')
+    (scratch / "lib/base/planted.c").write_text('#include "lib/base/training/lanes.h"\n')
     (scratch / "tests/untyped.py").write_text('def untyped(a):\n    b: int = ""\n    return a, b\n')
     done = call(scratch, "make", "lint-new")
     assert done.returncode == 0, done.stdout

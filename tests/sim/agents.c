@@ -5,7 +5,7 @@
 
 #include <string.h>
 
-#include "base/err.h"
+#include "lib/base/err.h"
 
 /* ---- links to the coordinator ---- */
 static void join(struct world *w, struct proc *p)

@@ -5,9 +5,9 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/err.h"
-#include "base/magnitude.h"
-#include "coordinator/digest.h"
+#include "lib/base/err.h"
+#include "lib/base/training/magnitude.h"
+#include "coordinator/log/digest.h"
 
 static float rate(const void *arg, const struct phases *phases, uint64_t round)
 {

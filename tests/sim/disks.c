@@ -3,7 +3,7 @@
 
 #include <string.h>
 
-#include "base/err.h"
+#include "lib/base/err.h"
 
 /* An agent or a site is lost together with all servers, while checkpoints are being published. */
 static void aim_at_publishing(struct knobs *k, uint64_t own)

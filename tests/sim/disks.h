@@ -4,8 +4,8 @@
 #define VIADUCT_TESTS_SIM_DISKS_H
 
 #include "ckpt/core.h"
-#include "coordinator/core.h"
-#include "net/msg.h"
+#include "coordinator/core/core.h"
+#include "lib/net/msg.h"
 
 struct world;
 struct proc;
@@ -70,7 +70,7 @@ void disks_go_back(struct world *w); /* `--resume --from`, while nothing runs */
 /* The job fails for want of that checkpoint, which must be the fault of a disk or a lost site. */
 void disks_fail_job(struct world *w, uint64_t step, uint32_t generation, bool loading);
 
-/* publisher.c: agent/publish.c */
+/* publisher.c: run/agent/publish.c */
 void publisher_ask(struct world *w, struct proc *p, const struct msg_manifest *m);
 void publisher_step(struct world *w, struct proc *p);
 

@@ -5,7 +5,7 @@
 
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 
 static bool member(const struct proc *p)
 {

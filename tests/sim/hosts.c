@@ -5,8 +5,8 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/err.h"
-#include "base/magnitude.h"
+#include "lib/base/err.h"
+#include "lib/base/training/magnitude.h"
 
 static unsigned block_count(const struct world *w, const struct host *h)
 {

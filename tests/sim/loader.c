@@ -1,7 +1,7 @@
 /* The shell of ckpt/core_load.c. */
 #include "tests/sim/sim.h"
 
-#include "base/err.h"
+#include "lib/base/err.h"
 
 void loader_begin(struct world *w, struct proc *p, struct host *h, uint64_t version)
 {

@@ -3,7 +3,7 @@
 #include <math.h>
 #include <stdio.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "tests/sim/sim.h"
 
 /* Seeds of 10,000: about half of the count in a long campaign. */

@@ -1,6 +1,6 @@
 /* A site that is behind: the model of catch_up.py, fetcher.py and entry.py in loop/checkpoint/,
  * with F1, F4 and F5. The site's own chain stands for the moments of its optimizers too. */
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "tests/sim/sim.h"
 
 enum {

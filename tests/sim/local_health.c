@@ -2,7 +2,7 @@
  * communicator.py in loop/sync/, and of loop/stepping/rollback.py. With Q2 and G1 to G6.
  *
  * A site takes one sample in each round, and each round is a window of the loss. */
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "tests/sim/sim.h"
 
 enum {

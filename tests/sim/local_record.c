@@ -1,5 +1,5 @@
 /* The record of who took part, and its replay: the model of loop/sync/sites/roster.py, with Q4. */
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "tests/sim/sim.h"
 
 /* A merge has the step that it ends. */

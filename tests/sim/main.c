@@ -8,7 +8,7 @@
 #include <string.h>
 #include <time.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "tests/sim/sim.h"
 
 #define USAGE                                                                                  \

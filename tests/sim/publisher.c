@@ -2,7 +2,7 @@
  * agent can die between any two, and other sites go on meanwhile. */
 #include "tests/sim/sim.h"
 
-#include "base/err.h"
+#include "lib/base/err.h"
 
 /* two attempts, in which each pause is followed by a look at every other site */
 enum { OPS_MAX = 2 * (PUBLISH_FETCH_MS / PUBLISH_PAUSE_MS + 4) * SIM_SITES };

@@ -1,6 +1,6 @@
 /* Reusable tokens, and the invariants N1 to N5. */
-#include "base/base.h"
-#include "coordinator/core_replace.h"
+#include "lib/base/base.h"
+#include "coordinator/core/core_replace.h"
 #include "tests/sim/sim.h"
 
 /* As far as the hub was told. */

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Takes each rule of the round protocol out, one at a time (base/rule.h), and expects the simulator or a unit test of a core to notice. Some rules nothing
+# Takes each rule of the round protocol out, one at a time (lib/base/rule.h), and expects the simulator or a unit test of a core to notice. Some rules nothing
 # but a unit test notices: in the whole system another rule covers for them, or a fault must strike in one place. TAP.
 # Build first: make sim-rules does. B: the object tree; SEEDS: how many the simulator may use for each rule.
 cd "$(dirname "$0")/../.." || exit 1
@@ -67,7 +67,7 @@ for program in shard shard_copies host host_own core core_copies core_deaths cor
 done
 # A rule that nobody takes out, or a name that is none. Two folders may have one of the same name, with a unit test in each.
 rules_of() { grep -rhoE '\bRULE\([A-Z0-9]+\)' --include='*.[ch]' "$@" | sed 's/RULE(//; s/)//' | sort; }
-mapfile -t named < <(rules_of base ps coordinator client ckpt tests/sim)
+mapfile -t named < <(rules_of lib/base ps coordinator client ckpt tests/sim)
 for name in $(printf '%s\n' "${named[@]}" | uniq -d); do
     [[ " $shard $shard_copies $host " == *" $name "* && " $core $core_deaths $core_rules " == *" $name "* ]]
     ok $? "$name is taken out of each folder that has it"

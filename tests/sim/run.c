@@ -6,7 +6,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/err.h"
+#include "lib/base/err.h"
 
 /* ---- knobs ---- */
 static void lay_out(struct world *w)

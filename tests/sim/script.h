@@ -8,8 +8,8 @@
 
 #include <stdint.h>
 
-#include "base/rule.h"
-#include "net/msg.h"
+#include "lib/base/rule.h"
+#include "lib/net/msg.h"
 #include "tests/sim/excuses.h"
 
 /* ---- the rules of the seal ---- */

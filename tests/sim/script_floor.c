@@ -1,6 +1,6 @@
 /* W10: no restart goes below the newest checkpoint of the run's present history. W11: the store
  * keeps that checkpoint. The checks read the disks and the store, not what the sites say. */
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "tests/sim/sim.h"
 
 /* Whether the run has that state behind it at `now`, and has never gone back below it. */

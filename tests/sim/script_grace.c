@@ -1,7 +1,7 @@
 /* With --quorum: each exchange of a step stands for a merge, and scripts are sometimes late. */
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "tests/sim/sim.h"
 
 #define GRACE_MIN_US 2000000

@@ -2,7 +2,7 @@
  * H1 and H2. */
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "tests/sim/sim.h"
 
 /* ---- knobs ---- */

@@ -2,7 +2,7 @@
  * the real cores. */
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "tests/sim/sim.h"
 
 void script_pause(struct world *w, struct proc *p, uint64_t most_us, script_next *then)

@@ -1,6 +1,6 @@
 /* The script and its boundaries: the model of loop/stepping/. Each function goes on where the one
  * before had to wait. */
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "tests/sim/sim.h"
 
 static script_next boundary, next_exchange, welcome, leave;

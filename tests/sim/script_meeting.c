@@ -1,6 +1,6 @@
 /* How a site finds its state: the model of loop/checkpoint/state_sync.py, and of what
  * loop/checkpoint/restart_policy.py decides in a meeting. A checkpoint crosses in one piece. */
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "tests/sim/sim.h"
 
 enum { STORE_PAUSE_US = 1000000 };

@@ -1,6 +1,6 @@
 /* A site asks the store before it gets ready: the model of common/checkpoint/restore.py and of
- * backup/fetch.c. A download takes no time. */
-#include "base/base.h"
+ * ckpt/backup/fetch.c. A download takes no time. */
+#include "lib/base/base.h"
 #include "tests/sim/sim.h"
 
 enum { FRESH_US = 2000000, RETRY_US = 2000000 };
@@ -19,7 +19,7 @@ bool restore_is_pending(const struct world *w, const struct node *sum)
     return false;
 }
 
-/* As coordinator/shell_mirror.c tells it, without what the hub's own uploader has seen. */
+/* As coordinator/shell/shell_mirror.c tells it, without what the hub's own uploader has seen. */
 static void hear_saved_step(struct world *w, struct restorer *r)
 {
     const struct proc *c = w->proc[w->coordinator_pid];

@@ -18,8 +18,8 @@
 
 #include "client/core.h"
 #include "client/snapshot_core.h"
-#include "coordinator/core.h"
-#include "net/msg.h"
+#include "coordinator/core/core.h"
+#include "lib/net/msg.h"
 #include "ps/shard.h"
 #include "tests/sim/decisions.h"
 #include "tests/sim/disks.h"

@@ -1,9 +1,9 @@
 # The simulator: the cores of ps/, coordinator/ and ckpt/ behind simulated shells. $B/tests/sim/sim is the real thing; $B/tests/sim/rules/ holds the same
-# sources, and unit tests of the cores, in a build whose rules tests/sim/rules.sh can take out one at a time (base/rule.h).
+# sources, and unit tests of the cores, in a build whose rules tests/sim/rules.sh can take out one at a time (lib/base/rule.h).
 
 SIM_SRC := $(wildcard tests/sim/*.c) $(wildcard ps/shard*.c) $(wildcard client/core*.c) \
-    client/offers.c client/snapshot_core.c $(wildcard coordinator/core*.c) \
-    coordinator/digest_core.c coordinator/log_entry.c $(wildcard ckpt/core*.c) backup/core.c
+    client/offers.c client/snapshot_core.c $(wildcard coordinator/core/core*.c) \
+    coordinator/log/digest_core.c coordinator/log/log_entry.c $(wildcard ckpt/core*.c) ckpt/backup/core.c
 SIM_LIBS := $B/lib/plan.a $B/lib/net.a $B/lib/base.a
 
 $B/tests/sim/sim: $(SIM_SRC:%.c=$B/%.o) $(SIM_LIBS)
@@ -21,7 +21,7 @@ RULES_PROGRAMS += $(RULES)/$1
 $(RULES)/$1: $(patsubst %.c,$(RULES)/%.o,$2 tests/sim/rules/rule_holds.c) $(foreach f,$3,$B/lib/$f.a)
 	@mkdir -p $$(@D) && $$(CC) $$(ALL_LDFLAGS) -o $$@ $$(filter %.o,$$^) -Wl,--start-group $$(filter %.a,$$^) -Wl,--end-group $$(LIBS) -lcmocka
 endef
-SIM_CORE := $(wildcard coordinator/core*.c)
+SIM_CORE := $(wildcard coordinator/core/core*.c)
 $(eval $(call RULES_PROGRAM,sim,$(SIM_SRC),plan net base))
 $(foreach t,shard shard_copies,$(eval $(call RULES_PROGRAM,$t,tests/unit/ps/$t_test.c $(wildcard ps/shard*.c),net base)))
 $(eval $(call RULES_PROGRAM,host,tests/unit/ps/host_test.c ps/host.c,$(CLOSURE_ps)))

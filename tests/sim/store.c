@@ -2,8 +2,8 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "backup/private.h"
-#include "base/base.h"
+#include "ckpt/backup/private.h"
+#include "lib/base/base.h"
 #include "tests/sim/sim.h"
 
 enum { USER_WAITS_US = 10000000 };

@@ -2,7 +2,7 @@
  * one leader lives at a time; model/takeover.c has those that run side by side. */
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "tests/sim/sim.h"
 
 enum { TAKES_OVER, CHANGES_OVER };
@@ -117,7 +117,7 @@ static void choose_taker(struct world *w)
     l->given_up = 0;
 }
 
-/* Every disk is lost. run/restore_hub.c makes a new hub from the newest copy. */
+/* Every disk is lost. run/resume/restore_hub.c makes a new hub from the newest copy. */
 static void restore_hub(struct world *w, const struct state *copy)
 {
     struct leaders *l = &w->leaders;

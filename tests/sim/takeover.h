@@ -2,7 +2,7 @@
 #ifndef VIADUCT_TESTS_SIM_TAKEOVER_H
 #define VIADUCT_TESTS_SIM_TAKEOVER_H
 
-#include "base/leader.h"
+#include "lib/base/rundir/leader.h"
 #include "tests/sim/script.h"
 
 struct leaders {

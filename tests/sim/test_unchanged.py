@@ -51,7 +51,7 @@ RULES = {
     "another error does not": (deaths, "if digest not in earlier:", "if not earlier:", 377),
     "an error after a save ends the run": (deaths, "if files and any(", "if False and any(", 446),
 }
-# The same for versions. Without a module, the code is that of base/versions_core.c.
+# The same for versions. Without a module, the code is that of lib/base/rundir/versions_core.c.
 VERSION_RULES = {
     "a site needs the run's hash": (None, "return site_id == run_id;", "return true;", 0),
     "a failed version has a way back": (

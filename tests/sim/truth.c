@@ -7,8 +7,8 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/magnitude.h"
-#include "base/rule.h"
+#include "lib/base/training/magnitude.h"
+#include "lib/base/rule.h"
 #include "ps/shard_private.h"
 
 /* gangs learn of commits from published versions only, not from the coordinator */

@@ -6,7 +6,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/err.h"
+#include "lib/base/err.h"
 #include "ps/shard_private.h"
 
 uint64_t hash2(uint64_t a, uint64_t b)

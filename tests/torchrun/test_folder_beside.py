@@ -228,7 +228,7 @@ def unpacked(copy, tmp_path):
 
 
 def encrypt(run_dir, key):
-    """Writes the record of base/security/crypt_keys.c."""
+    """Writes the record of lib/base/security/crypt_keys.c."""
     subprocess.run(["age-keygen", "-o", key], check=True, capture_output=True)
     digest = hashlib.sha256(key.read_bytes().split()[-1]).digest()
     number = int.from_bytes(digest[:8], sys.byteorder) | 1 << 63

@@ -13,7 +13,7 @@
 #include <time.h>
 #include <unistd.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 
 #define assert_ok(call)                                    \
     do {                                                   \

@@ -1,4 +1,4 @@
-"""Reads what another host has written, by the rule of base/fresh.h.
+"""Reads what another host has written, by the rule of lib/base/files/fresh.h.
 
 NFS remembers for up to a minute which file a name leads to, or that it leads to none. It checks
 that when a folder is opened.

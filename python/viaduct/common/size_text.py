@@ -1,4 +1,4 @@
-"""Writes a number of bytes for people, as base/size_text.h does."""
+"""Writes a number of bytes for people, as lib/base/text/size_text.h does."""
 from __future__ import annotations
 
 import math

@@ -1,4 +1,4 @@
-"""Counts NaN and infinity in a saved model, and applies the rule of base/finite.h. No torch."""
+"""Counts NaN and infinity in a saved model, and applies the rule of training/finite.h. No torch."""
 from __future__ import annotations
 
 import functools

@@ -1,5 +1,5 @@
 """What all ranks and all starts of a run should have alike. A rank only tells its own facts; the
-coordinator compares them and warns (coordinator/shell_facts.c)."""
+coordinator compares them and warns (coordinator/shell/shell_facts.c)."""
 from __future__ import annotations
 
 import os

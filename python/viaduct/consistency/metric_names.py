@@ -10,7 +10,7 @@ from .facts import Notice
 
 NAME_BYTES = 63
 NAMES_MAX = 1000    # that are remembered; the run records 64
-REFUSED = r"[^A-Za-z0-9_./\x80-\U0010ffff-]"     # value_name_is_sound in net/msg.c
+REFUSED = r"[^A-Za-z0-9_./\x80-\U0010ffff-]"     # value_name_is_sound in lib/net/msg.c
 
 
 def printable(text: str) -> str:

@@ -87,7 +87,7 @@ class Kit:
 
 
 def _beside(program: Path, *patterns: str) -> Path | None:
-    """The callers name the places of launch/script.c."""
+    """The callers name the places of jobs/launch/script.c."""
     return next((path.resolve() for pattern in patterns
                  for path in sorted(program.parent.glob(pattern))), None)
 

@@ -1,4 +1,4 @@
-"""The calls of run/machines_relay.c: PROGRAM start|resume RUN, and PROGRAM check|plan ANSWER."""
+"""The calls of machines_relay.c: PROGRAM start|resume RUN, and PROGRAM check|plan ANSWER."""
 from __future__ import annotations
 
 import json

@@ -1,6 +1,6 @@
 """The files of RUN/state/machines, which docs/manual/file-formats.md describes.
 
-run/machines_orders.c writes what is wanted. The relay writes all others.
+run/launchers/machines_orders.c writes what is wanted. The relay writes all others.
 """
 from __future__ import annotations
 

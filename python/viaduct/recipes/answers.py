@@ -1,4 +1,4 @@
-"""Answers cli/recipe.c, in lines of a key, a tab and a value."""
+"""Answers cli/init/recipe.c, in lines of a key, a tab and a value."""
 from __future__ import annotations
 
 import contextlib

@@ -1,4 +1,4 @@
-"""For the `viaduct` command: cli/models_python.c has the other side."""
+"""For the `viaduct` command: cli/models/models_python.c has the other side."""
 from __future__ import annotations
 
 import argparse

@@ -22,7 +22,7 @@ QUANTILES = ((0.5, 30), (0.99, 500))
 
 
 class Verdict(NamedTuple):
-    """outcome: passed, failed, unknown or unmeasured, as cli/models_python.c reads them."""
+    """outcome: passed, failed, unknown or unmeasured, as cli/models/models_python.c reads them."""
 
     outcome: str
     text: str

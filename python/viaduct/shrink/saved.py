@@ -179,7 +179,7 @@ def _options(script: str, program: str, run: Path) -> dict[str, Any]:
 
 @contextlib.contextmanager
 def _room_for_weights(own: Path) -> Iterator[Path]:
-    """Plain weights of an encrypted run stay in memory. base/security/crypt_scratch.c removes a
+    """Plain weights of an encrypted run stay in memory. lib/base/security/crypt_scratch.c removes a
     folder of that name if nobody has locked it, as after a kill."""
     above = (os.environ.get("VIADUCT_SHM_DIR") or "/dev/shm") if encrypted.suffix_in(own) else own
     while True:

@@ -14,7 +14,7 @@ docs/design/process-group.md lists how a fork differs from a fresh interpreter. 
 
 
 def main(*limit: int) -> None:
-    """What agent/spare.c calls. Each rank imports this package, but needs only guard.py."""
+    """What run/agent/spare.c calls. Each rank imports this package, but needs only guard.py."""
     from .server import main as serve
 
     serve(*limit)

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import IO, Any, NamedTuple
 
-ROOM = "VIADUCT_SPARE_ROOM"     # a fork writes its variables over this one; see agent/spare.c
+ROOM = "VIADUCT_SPARE_ROOM"     # a fork writes its variables over this one; see run/agent/spare.c
 # Not `-m`, which would import modules from the working directory.
 ENTRY = ("import sys; sys.path[:] = filter(None, sys.path); "
          "from viaduct.torchrun.entry.spare import main; main()")

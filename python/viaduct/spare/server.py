@@ -1,6 +1,6 @@
 """The spare process: imports PyTorch once, and forks a process whenever the agent needs a rank.
 
-agent/spare.c starts it with the number of a socket and the script's command line. It answers in
+run/agent/spare.c starts it with the number of a socket and the script's command line. It answers in
 lines: `ready MODULES`, `forked PID`, or `fresh REASON` if ranks need a fresh interpreter.
 
 With `parallel: script` the spare starts with torchrun's variables of the node's first rank. So its

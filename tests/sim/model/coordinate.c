@@ -1,5 +1,5 @@
 /* What the coordinator decides: views, rollbacks, commits, the checkpoint; as in
- * coordinator/core*.c. */
+ * coordinator/core/core*.c. */
 #include <string.h>
 
 #include "model.h"

@@ -4,7 +4,7 @@
 
 #include <stdint.h>
 
-/* The first four are those of coordinator/rules.h. TAKESITE: a leader's number contains its site.
+/* The first four are those of core/rules.h. TAKESITE: a leader's number contains its site.
  * TAKEPROMISE: a site never follows a lower leader again. TAKESTEPS: see ../script.h. */
 #define TAKEOVER_RULES(X) \
     X(TAKEABOVE) X(TAKEWAITS) X(TAKEMIRROR) X(TAKEFORK) X(TAKESITE) X(TAKEPROMISE) X(TAKESTEPS)

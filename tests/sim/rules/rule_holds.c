@@ -1,6 +1,6 @@
 #include <stdlib.h>
 #include <string.h>
-#include "base/rule.h"
+#include "lib/base/rule.h"
 
 bool rule_holds(const char *name)
 {

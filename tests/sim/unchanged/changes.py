@@ -1,6 +1,6 @@
 """Applies changes to an unchanged program, while any process may die between any two writes.
 
-The decisions are those of base/versions_core.c. The shells around it are models, and each names
+The decisions are those of rundir/versions_core.c. The shells around it are models, and each names
 its source. An edition stands for the content of a version, and also for its hash.
 """
 import collections
@@ -26,7 +26,7 @@ def kill(task):
 
 
 class Folder:
-    """base/versions.c. Each generator yields between two operations on files."""
+    """lib/base/rundir/versions.c. Each generator yields between two operations on files."""
 
     def __init__(self, run):
         self.run, self.now, self.proposal, self.has_pause = run, (0, 0), (0, 0), False
@@ -58,7 +58,7 @@ class Folder:
 
 
 class Site:
-    """`viaduct join` and its agent: run/join_version.c and agent/version.c."""
+    """`viaduct join` and its agent: run/join/join_version.c and run/agent/version.c."""
 
     def __init__(self, run):
         self.run, self.is_away = run, False
@@ -137,7 +137,7 @@ class Ranks:
 
 
 class Coordinator:
-    """coordinator/shell_change.c, and the part of the core that starts and ends the ranks."""
+    """coordinator/shell/shell_change.c, and the part of the core that starts and ends the ranks."""
 
     def __init__(self, run):
         self.run, self.folder, self.core = run, run.folder, run.core
@@ -216,7 +216,7 @@ class Coordinator:
 
 
 class Run:
-    """Is `viaduct run` (run/version_start.c), and the user with `viaduct apply`."""
+    """Is `viaduct run` (run/apply/version_start.c), and the user with `viaduct apply`."""
 
     def __init__(self, seed, core, counts):
         self.dice = dice = random.Random(seed)
@@ -337,7 +337,7 @@ class Run:
         self.is_stopping = False
         yield from self._follow_pause()
 
-    # ---- viaduct apply: run/apply.c and apply_wait.c ----
+    # ---- viaduct apply: run/apply/apply.c and apply_wait.c ----
     def _edit(self, kind):
         self.kinds[len(self.kinds) + 1] = kind
         return len(self.kinds)

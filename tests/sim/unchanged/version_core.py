@@ -1,11 +1,11 @@
-"""base/versions_core.c, compiled by itself, so that a test can take a rule out of its source."""
+"""rundir/versions_core.c, compiled by itself, so that a test can take a rule out of its source."""
 import ctypes
 import subprocess
 import tempfile
 from ctypes import c_bool, c_int, c_uint32, c_uint64
 from pathlib import Path
 
-SOURCE = Path(__file__).resolve().parents[3] / "base/versions_core.c"
+SOURCE = Path(__file__).resolve().parents[3] / "lib/base/rundir/versions_core.c"
 OPEN, REFUSED, AGREED, FAILED, TRAINS = range(5)        # enum version_outcome
 VERDICTS = None, "trains", "refused", "returned", "overtaken"       # enum version_verdict
 # A struct that has changed must not be read with the layout below.

@@ -11,11 +11,11 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
-#include "agent/children.h"
-#include "agent/door.h"
-#include "agent/segments.h"
-#include "base/trees.h"
-#include "launch/launch.h"
+#include "run/agent/children.h"
+#include "run/agent/door.h"
+#include "run/agent/segments.h"
+#include "lib/base/files/trees.h"
+#include "jobs/launch/launch.h"
 #include "tests/unit/unit.h"
 
 struct room {

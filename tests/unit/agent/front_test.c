@@ -4,7 +4,7 @@
 #include <sys/socket.h>
 #include <unistd.h>
 
-#include "agent/front.h"
+#include "run/agent/front.h"
 #include "tests/unit/unit.h"
 
 #define LIMIT_MS 30000

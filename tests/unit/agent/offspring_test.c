@@ -9,7 +9,7 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
-#include "agent/offspring.h"
+#include "run/agent/offspring.h"
 
 static char run[64];
 

@@ -2,7 +2,7 @@
  * named, and ends nothing while another is whole. */
 #include <unistd.h>
 
-#include "agent/publish.h"
+#include "run/agent/publish.h"
 #include "tests/unit/ckpt/sample.h"
 #include "tests/unit/unit.h"
 

@@ -6,7 +6,7 @@
 #include <sys/vfs.h>
 #include <unistd.h>
 
-#include "agent/scripts.h"
+#include "run/agent/scripts.h"
 #include "tests/unit/unit.h"
 
 static const struct {

@@ -6,7 +6,7 @@
 #include <sys/mman.h>
 #include <unistd.h>
 
-#include "agent/segments.h"
+#include "run/agent/segments.h"
 #include "jobs/jobs.h"
 
 static void name_of(char out[160], const char *job, const char *rest)

@@ -1,5 +1,5 @@
 /* Which lines of a rank's file go to the coordinator. */
-#include "agent/tail.h"
+#include "run/agent/tail.h"
 #include "tests/unit/unit.h"
 
 #define SECRET "zq81-zq82\nzq83-zq84"

@@ -5,7 +5,7 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
-#include "agent/world.h"
+#include "run/agent/world.h"
 #include "tests/unit/unit.h"
 
 struct room {

@@ -7,8 +7,8 @@
 
 #include <cmocka.h>
 
-#include "backup/private.h"
-#include "base/leader.h"
+#include "ckpt/backup/private.h"
+#include "lib/base/rundir/leader.h"
 
 static struct backup_copy at(uint64_t generation, uint64_t steps)
 {

@@ -13,8 +13,8 @@
 
 #include <cmocka.h>
 
-#include "base/security/audit.h"
-#include "base/base.h"
+#include "lib/base/security/audit.h"
+#include "lib/base/base.h"
 
 static enum { WORKS, IS_MISSING, GRANTS_ALL, KINDS } locks;
 static char top[32];

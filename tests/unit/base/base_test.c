@@ -14,9 +14,9 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
-#include "base/base.h"
-#include "base/plain.h"
-#include "base/text_file.h"
+#include "lib/base/base.h"
+#include "lib/base/text/plain.h"
+#include "lib/base/text/text_file.h"
 
 static void test_err_chain(void **state)
 {

@@ -1,7 +1,7 @@
 /* The heartbeats of a large site, in virtual time. */
 #include "tests/unit/unit.h"
 
-#include "base/cadence.h"
+#include "lib/base/cadence.h"
 
 enum { RANKS = 1024, SECONDS = 32, START_MS = 5300 };
 

@@ -3,7 +3,7 @@
 
 #include <math.h>
 
-#include "base/encoding.h"
+#include "lib/base/training/encoding.h"
 
 enum { ELEMS = 5000 };
 static const struct {

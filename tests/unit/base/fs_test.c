@@ -1,12 +1,12 @@
 /* Reading a whole file whose size or identity changes meanwhile, and removing a tree. */
-#include "base/trees.h"
+#include "lib/base/files/trees.h"
 #include "tests/unit/unit.h"
 
 #include <errno.h>
 #include <sys/stat.h>
 #include <unistd.h>
 
-#include "base/fresh.h"
+#include "lib/base/files/fresh.h"
 
 #define BYTES_MAX 20000
 

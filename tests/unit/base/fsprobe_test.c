@@ -10,7 +10,7 @@
 #include <sys/syscall.h>
 #include <unistd.h>
 
-#include "base/fsprobe.h"
+#include "lib/base/files/fsprobe.h"
 
 /* In place of libc's: each fails with its code, if it has one. */
 static int rename_fails, folder_sync_fails, lock_fails, chmod_fails;

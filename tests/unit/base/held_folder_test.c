@@ -5,8 +5,8 @@
 #include <sys/syscall.h>
 #include <unistd.h>
 
-#include "base/folder_lock.h"
-#include "base/held_folder.h"
+#include "lib/base/files/folder_lock.h"
+#include "lib/base/files/held_folder.h"
 #include "tests/unit/unit.h"
 
 #define ATTEMPTS 8

@@ -1,7 +1,7 @@
 /* Which lanes each site gets. */
 #include "tests/unit/unit.h"
 
-#include "base/base.h"
+#include "lib/base/base.h"
 
 /* Every cut into n ranges: turns of the busiest part and nodes; a cut in which somebody is idle
  * though there are lanes enough does not count. */

@@ -4,8 +4,8 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
-#include "base/base.h"
-#include "base/leader.h"
+#include "lib/base/base.h"
+#include "lib/base/rundir/leader.h"
 #include "tests/unit/unit.h"
 
 static char dir[64], state_dir[80], path[100];

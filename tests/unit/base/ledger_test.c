@@ -4,7 +4,7 @@
 
 #include <math.h>
 
-#include "base/ledger.h"
+#include "lib/base/training/ledger.h"
 
 /* Hands out the epoch's samples one by one: each step is due samples / steps of them and gets
  * whole ones only; each lane likewise of its step. The library multiplies and divides instead. */

@@ -1,7 +1,7 @@
 /* Appending to a file of lines whose end a power cut has damaged, and sizes as text. */
 #include "tests/unit/unit.h"
 
-#include "base/size_text.h"
+#include "lib/base/text/size_text.h"
 
 /* The file begins as `before`. Then a process opens it twice, and appends "new\n". */
 static void check(const char *before, size_t before_bytes, const char *added)

@@ -1,7 +1,7 @@
 /* Rounds of local steps: they follow each other, cover each step once, and end with the epoch. */
 #include "tests/unit/unit.h"
 
-#include "base/phases.h"
+#include "lib/base/training/phases.h"
 
 /* One round after the other, as the header says it. */
 static uint32_t length_of(struct pace p, uint64_t epoch, uint64_t step)

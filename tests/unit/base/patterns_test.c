@@ -8,8 +8,8 @@
 
 #include <cmocka.h>
 
-#include "base/base.h"
-#include "base/security/patterns.h"
+#include "lib/base/base.h"
+#include "lib/base/security/patterns.h"
 
 static const char stored[] =
     "pattern.mail=[\\w.]+@[\\w.]+\0pattern.id=\\bP-\\d{6}\\b\0"

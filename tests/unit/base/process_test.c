@@ -1,6 +1,6 @@
 /* What a process takes from its parent and gives to its children; how children ended; signals as
  * wishes. Each case is a child of its own. */
-#include "base/process_status.h"
+#include "lib/base/process_status.h"
 #include "tests/unit/unit.h"
 
 #include <fcntl.h>
@@ -12,7 +12,7 @@
 #include <time.h>
 #include <unistd.h>
 
-#include "base/process.h"
+#include "lib/base/process.h"
 
 static bool blocked(int signo)
 {

@@ -2,8 +2,8 @@
 #include <stdio.h>
 #include <stdlib.h>
 
-#include "base/base.h"
-#include "base/proxy.h"
+#include "lib/base/base.h"
+#include "lib/base/proxy.h"
 #include "tests/unit/unit.h"
 
 static void expect_request(const char *url, const char *host, const char *port, const char *more)

@@ -1,11 +1,11 @@
 /* Which tensors pruning spares, and the limit of each block. */
-#include "base/prune.h"
+#include "lib/base/training/prune.h"
 
 #include <math.h>
 #include <stdio.h>
 #include <string.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "tests/unit/unit.h"
 
 #define COUNT 10000

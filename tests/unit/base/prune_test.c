@@ -3,8 +3,8 @@
 
 #include <math.h>
 
-#include "base/magnitude.h"
-#include "base/phases.h"
+#include "lib/base/training/magnitude.h"
+#include "lib/base/training/phases.h"
 
 static struct phases of(uint64_t train, uint64_t prune)
 {

@@ -4,7 +4,7 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
-#include "base/routes.h"
+#include "lib/base/rundir/routes.h"
 #include "tests/unit/unit.h"
 
 #define LIST "a:1,[::1]:2,c.example:3/coordinator.job"

@@ -1,7 +1,7 @@
 /* What counts as a secret, and its masks in texts, files and streams. */
 #include <fcntl.h>
 
-#include "base/security/secrets.h"
+#include "lib/base/security/secrets.h"
 #include "tests/unit/unit.h"
 
 #define KEY "k3y-0123456789abcdef"

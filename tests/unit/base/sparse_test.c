@@ -1,5 +1,5 @@
 /* Sparse payloads: their bytes, and what a reader refuses. */
-#include "base/sparse.h"
+#include "lib/base/training/sparse.h"
 #include "tests/unit/unit.h"
 
 enum { WEIGHT_ELEMS = 130, NOTE_ELEMS = 8, ROOM_BYTES = 2048 };

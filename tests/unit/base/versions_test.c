@@ -2,7 +2,7 @@
  * `viaduct run`, with a kill between any two of them. */
 #include "tests/unit/unit.h"
 
-#include "base/versions.h"
+#include "lib/base/rundir/versions.h"
 
 enum { VERSIONS = 4, DEPTH = 11 };
 

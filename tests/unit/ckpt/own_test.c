@@ -3,7 +3,7 @@
 #include <ftw.h>
 #include <limits.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "ckpt/ckpt.h"
 #include "tests/unit/unit.h"
 

@@ -4,7 +4,7 @@
 
 #include <math.h>
 
-#include "cli/top.h"
+#include "cli/watch/top.h"
 
 static struct top_state *sample(void)
 {

@@ -10,7 +10,7 @@
 #include <unistd.h>
 #include <wordexp.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "cli/help.h"
 
 static void rows_are_whole(void **state)

@@ -2,7 +2,7 @@
 #ifndef VIADUCT_TESTS_UNIT_COLLECTIVES_SPLIT_PARTS_H
 #define VIADUCT_TESTS_UNIT_COLLECTIVES_SPLIT_PARTS_H
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "collectives/collectives.h"
 
 static inline struct tensor_part whole_part(const struct tensor_desc *t)

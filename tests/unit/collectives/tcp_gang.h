@@ -8,7 +8,7 @@
 
 #include "collectives/collectives.h"
 #include "collectives/transport.h"
-#include "net/net.h"
+#include "lib/net/net.h"
 #include "tests/unit/unit.h"
 
 #define JOB "testjob"

@@ -6,7 +6,7 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
-#include "coordinator/core_private.h"
+#include "coordinator/core/core_private.h"
 
 /* A row for each state that is left: x a move, = no change. */
 static const char *const PHASES[] = {

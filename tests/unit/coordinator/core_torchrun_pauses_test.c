@@ -1,6 +1,6 @@
 /* `parallel: torchrun`: silence alone restarts no rank. */
-#include "base/patience.h"
-#include "coordinator/core_replace.h"
+#include "lib/base/patience.h"
+#include "coordinator/core/core_replace.h"
 #include "tests/unit/coordinator/own_world.h"
 
 enum { A = 1, B = 2 }; /* for `silent` */

@@ -1,5 +1,5 @@
 /* `parallel: torchrun`: all sites start and die together. */
-#include "coordinator/core_replace.h"
+#include "coordinator/core/core_replace.h"
 #include "tests/unit/coordinator/own_world.h"
 
 static int torchrun_setup(void **state)

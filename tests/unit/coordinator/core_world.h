@@ -10,8 +10,8 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/magnitude.h"
-#include "coordinator/core.h"
+#include "lib/base/training/magnitude.h"
+#include "coordinator/core/core.h"
 
 static struct core_out *out;
 static struct core_config config;

@@ -7,7 +7,7 @@
 
 #include "coordinator/coordinator.h"
 #include "jobs/jobs.h"
-#include "net/net.h"
+#include "lib/net/net.h"
 
 #define JOB "job-a"
 #define SITE "edge"

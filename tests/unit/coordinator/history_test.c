@@ -4,8 +4,8 @@
 
 #include <math.h>
 
-#include "coordinator/shell.h"
-#include "optim/optim.h"
+#include "coordinator/shell/shell.h"
+#include "lib/optim/optim.h"
 
 static const struct msg_plan plan = {.rounds = 8,
                                      .samples_per_pass = 10,

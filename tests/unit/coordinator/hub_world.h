@@ -2,7 +2,7 @@
 #ifndef VIADUCT_TESTS_UNIT_COORDINATOR_HUB_WORLD_H
 #define VIADUCT_TESTS_UNIT_COORDINATOR_HUB_WORLD_H
 
-#include "coordinator/core_replace.h"
+#include "coordinator/core/core_replace.h"
 #include "tests/unit/coordinator/own_world.h"
 
 static inline void b_trains(uint64_t steps)

@@ -8,7 +8,7 @@
 #include <sys/syscall.h>
 #include <unistd.h>
 
-#include "coordinator/log.h"
+#include "coordinator/log/log.h"
 
 /* In place of libc's, also for SQLite: a lock fails as on NFS without lockd. */
 static int without_locks(int fd, int cmd, void *arg)

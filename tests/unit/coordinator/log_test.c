@@ -10,7 +10,7 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
-#include "coordinator/log.h"
+#include "coordinator/log/log.h"
 
 static const struct decision_log_ops *const ops = &decision_log_sqlite;
 static char dir[64], path[128];

@@ -5,7 +5,7 @@
 
 #include <stdio.h>
 
-#include "base/err.h"
+#include "lib/base/err.h"
 #include "tests/unit/coordinator/core_world.h"
 
 #define LEASE_MS 1000ULL

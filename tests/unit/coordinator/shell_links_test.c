@@ -8,8 +8,8 @@
 #include <sys/un.h>
 #include <unistd.h>
 
-#include "base/visit.h"
-#include "coordinator/shell_enrol.h"
+#include "lib/base/rundir/visit.h"
+#include "coordinator/shell/shell_enrol.h"
 
 enum { HOME, GUEST };
 #define PEERS_MAX (MEMBERS_LEAST + 16)

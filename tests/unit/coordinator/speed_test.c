@@ -1,5 +1,5 @@
 /* Sites of unequal speed: what the shell measures, and which lanes the core gives them. */
-#include "coordinator/shell.h"
+#include "coordinator/shell/shell.h"
 #include "tests/unit/coordinator/core_world.h"
 
 static struct core *four_lanes(void)

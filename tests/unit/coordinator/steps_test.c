@@ -7,7 +7,7 @@
 #include <string.h>
 #include <unistd.h>
 
-#include "coordinator/shell.h"
+#include "coordinator/shell/shell.h"
 
 static struct steps st;
 

@@ -7,7 +7,7 @@
 
 #include <cmocka.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "coordinator/times.h"
 
 struct given {

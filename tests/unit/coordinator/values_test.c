@@ -5,7 +5,7 @@
 #include <math.h>
 #include <unistd.h>
 
-#include "coordinator/shell.h"
+#include "coordinator/shell/shell.h"
 
 static void give(struct value_book *b, uint8_t site, uint16_t rank, uint64_t round,
                  const char *name, double value)

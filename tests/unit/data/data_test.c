@@ -5,7 +5,7 @@
 #include <unistd.h>
 #include <zlib.h>
 
-#include "data/data.h"
+#include "worker/data/data.h"
 
 static char dir[64];
 static int set_up(void **state)

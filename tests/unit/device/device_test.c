@@ -6,7 +6,7 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
-#include "device/device.h"
+#include "lib/device/device.h"
 
 struct add_params {
     float value;

@@ -5,7 +5,7 @@
 #include <limits.h>
 #include <sys/stat.h>
 
-#include "device/limits.h"
+#include "lib/device/limits.h"
 
 static char root[PATH_MAX / 4];
 

@@ -1,8 +1,8 @@
 /* The deadline for work on a GPU follows the spec's key and the size of the model. */
 #include "tests/unit/unit.h"
 
-#include "base/patience.h"
-#include "device/device_ops.h"
+#include "lib/base/patience.h"
+#include "lib/device/device_ops.h"
 
 static int pretend_alloc(struct device *d, size_t size_bytes, void **out, struct err *err)
 {

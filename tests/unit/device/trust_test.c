@@ -1,7 +1,7 @@
 /* How a worker's starts lead from one level of trust in its GPU to the next. */
 #include "tests/unit/unit.h"
 
-#include "device/device.h"
+#include "lib/device/device.h"
 
 #define MINUTE_MS 60000
 

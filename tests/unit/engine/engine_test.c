@@ -6,7 +6,7 @@
 #include <math.h>
 #include <pthread.h>
 
-#include "engine/program.h"
+#include "worker/engine/program.h"
 #include "tests/unit/engine/twin.h"
 
 struct rig {

@@ -4,7 +4,7 @@
 
 #include <math.h>
 
-#include "engine/engine.h"
+#include "worker/engine/engine.h"
 
 static const char *const sets[] = {"avx512vnni", "avx2", "plain"};
 static const struct model_config configs[] = {

@@ -8,8 +8,8 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/layout.h"
-#include "model/model.h"
+#include "lib/base/training/layout.h"
+#include "worker/model/model.h"
 
 #define TWIN_EPS 1e-5
 

@@ -3,7 +3,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/finite.h"
+#include "lib/base/training/finite.h"
 #include "tests/unit/unit.h"
 
 static void the_cases_hold(void **state)

@@ -1,7 +1,7 @@
 /* Files of a model: they have its weights, bit by bit, and an evaluation finds the same. */
 #include <math.h>
 
-#include "engine/engine.h"
+#include "worker/engine/engine.h"
 #include "tests/unit/export/export_place.h"
 
 static const struct model_config tiny = {.family = MODEL_MLP,

@@ -6,8 +6,8 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
-#include "export/registry_lock.h"
-#include "export/registry_sql.h"
+#include "export/registry/registry_lock.h"
+#include "export/registry/registry_sql.h"
 #include "tests/unit/unit.h"
 
 #define ABANDONED_MS 1000

@@ -7,7 +7,7 @@
 #include <signal.h>
 
 #include "export/parts.h"
-#include "export/registry_db.h"
+#include "export/registry/registry_db.h"
 #include "tests/unit/unit.h"
 
 static const struct model_config config = {.family = MODEL_CNN,

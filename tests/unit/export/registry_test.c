@@ -4,8 +4,8 @@
 #include <sys/stat.h>
 
 #include "export/serving.h"
-#include "base/leader.h"
-#include "export/registry_sql.h"
+#include "lib/base/rundir/leader.h"
+#include "export/registry/registry_sql.h"
 #include "tests/unit/export/registry_place.h"
 
 static void test_names(void **state)

@@ -4,7 +4,7 @@
 #include <unistd.h>
 #include <ftw.h>
 
-#include "jobs/pack.h"
+#include "jobs/travel/pack.h"
 #include "tests/unit/jobs/specs.h"
 
 static char top[40], told[600];

@@ -1,5 +1,5 @@
 /* Which GPU, cores and NIC each rank gets. hwloc reads the machine from an XML file. */
-#include "launch/launch.h"
+#include "jobs/launch/launch.h"
 #include "tests/unit/jobs/specs.h"
 
 static struct job job;

@@ -3,7 +3,7 @@
 
 #include <sys/wait.h>
 
-#include "launch/launch.h"
+#include "jobs/launch/launch.h"
 
 static void expect(int64_t host_index, const char *address, const char *own, const char *wanted)
 {

@@ -5,7 +5,7 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
-#include "launch/launch.h"
+#include "jobs/launch/launch.h"
 #include "tests/unit/unit.h"
 
 /* ---- processes ---- */

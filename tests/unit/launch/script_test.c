@@ -3,9 +3,9 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
-#include "base/base.h"
+#include "lib/base/base.h"
 #include "jobs/jobs.h"
-#include "launch/launch.h"
+#include "jobs/launch/launch.h"
 #include "tests/unit/unit.h"
 
 static void make_program(const char *path)

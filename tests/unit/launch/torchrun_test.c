@@ -7,8 +7,8 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
-#include "base/base.h"
-#include "launch/launch.h"
+#include "lib/base/base.h"
+#include "jobs/launch/launch.h"
 #include "tests/unit/jobs/specs.h"
 
 static const char own[] = "viaduct: v1\nname: job\nworker: {program: /bin/sh}\nparallel: script\n";

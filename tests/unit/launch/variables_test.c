@@ -1,7 +1,7 @@
 /* What our processes tell each other arrives, for each member of the struct. */
 #include <stdlib.h>
 
-#include "launch/variables.h"
+#include "jobs/launch/variables.h"
 #include "tests/unit/unit.h"
 
 static size_t size_of(const struct launch_variable *row)

@@ -3,7 +3,7 @@
 
 #include <math.h>
 
-#include "model/model.h"
+#include "worker/model/model.h"
 
 static const struct model_config demo = {.family = MODEL_CNN,
                                          .classes = 10,

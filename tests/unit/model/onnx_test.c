@@ -2,7 +2,7 @@
  * with a reason, and never crashes. */
 #include "tests/unit/unit.h"
 
-#include "model/onnx.h"
+#include "worker/model/onnx.h"
 
 static const struct model_config tiny = {.family = MODEL_MLP,
                                          .classes = 2,

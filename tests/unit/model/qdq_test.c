@@ -5,7 +5,7 @@
 
 #include <math.h>
 
-#include "model/onnx.h"
+#include "worker/model/onnx.h"
 
 static const struct model_config cnn = {.family = MODEL_CNN,
                                         .classes = 3,

@@ -1,5 +1,5 @@
 /* Buffers with several holders, and payloads that pass through a link in them. */
-#include "net/link_private.h"
+#include "lib/net/link_private.h"
 #include "tests/unit/net/link_bench.h"
 
 #define COUNT 24

@@ -4,7 +4,7 @@
 #include <sys/resource.h>
 #include <sys/stat.h>
 
-#include "net/link_private.h"
+#include "lib/net/link_private.h"
 #include "tests/unit/net/link_bench.h"
 
 #define COUNT (CELLS + 8)

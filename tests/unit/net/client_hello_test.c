@@ -2,7 +2,7 @@
  * the longest that may come. */
 #include "tests/unit/unit.h"
 
-#include "net/client_hello.h"
+#include "lib/net/client_hello.h"
 
 #define CASES "tests/fixtures/client_hello.txt"
 

@@ -4,7 +4,7 @@
 
 #include <sys/wait.h>
 
-#include "net/net.h"
+#include "lib/net/net.h"
 #include "tests/unit/unit.h"
 
 #define LIMIT_MS 60000 /* sanitizers on a shared machine */

@@ -9,8 +9,8 @@
 #include <sys/socket.h>
 #include <unistd.h>
 
-#include "net/http_head.h"
-#include "net/net.h"
+#include "lib/net/http_head.h"
+#include "lib/net/net.h"
 
 #define IDLE 200
 #define LIMIT_MS 60000 /* sanitizers on a shared machine */

@@ -1,7 +1,7 @@
 /* Both ends of a TLS link update their keys while messages flow, and none is damaged or lost. */
 #include <openssl/ssl.h>
 
-#include "net/tls.h"
+#include "lib/net/tls.h"
 #include "tests/unit/net/link_bench.h"
 
 #define MESSAGES 12

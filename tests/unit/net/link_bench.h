@@ -5,7 +5,7 @@
 #include <netinet/in.h>
 #include <sys/un.h>
 
-#include "net/frame.h"
+#include "lib/net/frame.h"
 #include "tests/unit/unit.h"
 
 #define LIMIT_MS 60000 /* sanitizers on a shared machine */

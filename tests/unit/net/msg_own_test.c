@@ -1,5 +1,5 @@
 /* What own-loop runs add to messages arrives whole, and costs other runs no byte. */
-#include "net/msg.h"
+#include "lib/net/msg.h"
 #include "tests/unit/unit.h"
 
 static uint8_t body[MSG_BODY_MAX];

@@ -2,8 +2,8 @@
  * refused, version 3 stays as it was written down. */
 #include "tests/unit/unit.h"
 
-#include "base/security/access.h"
-#include "net/msg.h"
+#include "lib/base/security/access.h"
+#include "lib/net/msg.h"
 
 #define GOLDEN "tests/fixtures/frames/v7.hex"
 

@@ -1,5 +1,5 @@
 /* Two ends with the credit core, under random schedules. The model counts buffers by itself. */
-#include "net/rdma_credit.h"
+#include "lib/net/rdma_credit.h"
 #include "tests/unit/unit.h"
 
 #define PACKETS 300

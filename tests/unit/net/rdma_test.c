@@ -9,7 +9,7 @@
 #include <sys/wait.h>
 #include <utime.h>
 
-#include "net/link_private.h"
+#include "lib/net/link_private.h"
 #include "tests/fake/verbs.h"
 #include "tests/unit/net/link_bench.h"
 

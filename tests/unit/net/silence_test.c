@@ -9,8 +9,8 @@
 #include <netinet/tcp.h>
 #include <sys/socket.h>
 
-#include "net/net.h"
-#include "net/paths.h"
+#include "lib/net/net.h"
+#include "lib/net/paths.h"
 
 #define SEGMENT 8000  /* bytes, as over a network with jumbo frames */
 #define LARGE 4000    /* what the path drops */

@@ -4,7 +4,7 @@
 
 #include <math.h>
 
-#include "optim/optim.h"
+#include "lib/optim/optim.h"
 
 static void test_steps_follow_the_formulas(void **state)
 {

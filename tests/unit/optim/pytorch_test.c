@@ -4,7 +4,7 @@
 
 #include <math.h>
 
-#include "optim/optim.h"
+#include "lib/optim/optim.h"
 
 enum { VALUES = 64 };
 /* of the value, and of one whole: both sides round some operations differently */

@@ -2,7 +2,7 @@
 #include "tests/unit/unit.h"
 
 #include "jobs/jobs.h"
-#include "plan/plan.h"
+#include "coordinator/plan/plan.h"
 
 static void place(const char *rest, struct job *job, struct placement *c)
 {

@@ -7,7 +7,7 @@
 #include <unistd.h>
 
 #include "jobs/jobs.h"
-#include "plan/plan.h"
+#include "coordinator/plan/plan.h"
 
 static char images[64];
 

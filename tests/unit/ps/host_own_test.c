@@ -1,7 +1,7 @@
 /* Hosts of an own-loop run: three sites, a primary and a copy, sparse payloads. */
 #include <float.h>
 
-#include "base/sparse.h"
+#include "lib/base/training/sparse.h"
 #include "tests/unit/ps/host_rig.h"
 
 /* blocks 0 to 4: "weight"; 5: "bias"; 6 to 8: the notes */

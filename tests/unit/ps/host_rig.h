@@ -6,7 +6,7 @@
 #include <ftw.h>
 #include <math.h>
 
-#include "base/magnitude.h"
+#include "lib/base/training/magnitude.h"
 #include "ps/ps.h"
 #include "tests/unit/unit.h"
 

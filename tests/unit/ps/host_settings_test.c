@@ -1,5 +1,5 @@
 /* Optimizers of training scripts: their settings travel behind the gradient. */
-#include "optim/optim.h"
+#include "lib/optim/optim.h"
 #include "tests/unit/ps/host_rig.h"
 
 /* Tensor a is in group 1, b is frozen, the state is exact. */

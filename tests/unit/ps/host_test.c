@@ -1,5 +1,5 @@
 /* Hosts of shards: from contributions to published weights. */
-#include "optim/optim.h"
+#include "lib/optim/optim.h"
 #include "tests/unit/ps/host_rig.h"
 
 static void test_a_pair_from_seed_to_published(void **state)

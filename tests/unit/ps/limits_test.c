@@ -4,7 +4,7 @@
  * minutes. */
 #include "tests/unit/unit.h"
 
-#include "coordinator/shell.h"
+#include "coordinator/shell/shell.h"
 #include "ps/shard.h"
 
 enum { TENSORS = LAYOUT_TENSORS_MAX, EACH = 700000, SHARDS = 32 };

@@ -1,6 +1,6 @@
 /* The relay's decisions. tests/torchrun/test_post.py has it with real connections. */
-#include "base/encoding.h"
-#include "base/patience.h"
+#include "lib/base/training/encoding.h"
+#include "lib/base/patience.h"
 #include "ps/relay.h"
 #include "tests/unit/unit.h"
 

@@ -53,7 +53,7 @@ def layout_by_python():
 
 c, python = layout_by_c(), layout_by_python()
 test("the structures are those of client/viaduct.h", c == python, "\n".join(f"{x}; here {y}" for x, y in zip(c, python) if x != y))
-version = re.search(r'VIADUCT_VERSION "(.*)"', (ROOT / "base/base.h").read_text())[1]
+version = re.search(r'VIADUCT_VERSION "(.*)"', (ROOT / "lib/base/base.h").read_text())[1]
 test(f"viaduct.__version__ is the program's, {version}", viaduct.__version__ == version)
 
 # ---- the earlier interface ----

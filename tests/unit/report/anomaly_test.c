@@ -4,7 +4,7 @@
 
 #include <math.h>
 
-#include "report/report.h"
+#include "lib/report/report.h"
 
 static double normal(struct test_random *r)
 {

@@ -5,8 +5,8 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
-#include "base/base.h"
-#include "report/curves.h"
+#include "lib/base/base.h"
+#include "lib/report/curves.h"
 
 static char dir[64], path[128], cache[128];
 

@@ -4,7 +4,7 @@
 #include <math.h>
 #include <unistd.h>
 
-#include "report/report.h"
+#include "lib/report/report.h"
 
 enum { ROUND_STEPS = 10 };
 static char dir[64], metrics[128], events[128];

@@ -6,9 +6,9 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
-#include "base/output.h"
-#include "base/security/secrets.h"
-#include "report/report.h"
+#include "lib/base/output.h"
+#include "lib/base/security/secrets.h"
+#include "lib/report/report.h"
 
 #define HOSTILE "</script><script>x&y<!--"
 

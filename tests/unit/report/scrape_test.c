@@ -6,7 +6,7 @@
 #include <math.h>
 #include <unistd.h>
 
-#include "report/report.h"
+#include "lib/report/report.h"
 
 static struct scrape *two_sites(void)
 {

@@ -6,7 +6,7 @@
 #include <math.h>
 #include <unistd.h>
 
-#include "report/report.h"
+#include "lib/report/report.h"
 
 /* The last one, and how many there are: a TensorBoard that watches reads them in the order of their
  * names. */

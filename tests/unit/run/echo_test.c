@@ -3,8 +3,8 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
-#include "run/echo.h"
-#include "base/rows.h"
+#include "run/live/echo.h"
+#include "lib/base/text/rows.h"
 #include "tests/unit/unit.h"
 
 static char dir[] = "/tmp/viaduct-test-XXXXXX", folder[64], log_path[96], shown[1 << 17];

@@ -1,6 +1,6 @@
 /* How long a machine that joined stays when it is alone. */
-#include "run/join.h"
-#include "run/joining.h"
+#include "run/join/join.h"
+#include "run/join/joining.h"
 #include "tests/unit/unit.h"
 
 #define MINUTE 60000ull

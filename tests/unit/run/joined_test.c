@@ -4,8 +4,8 @@
 #include <unistd.h>
 #include <utime.h>
 
-#include "base/heard.h"
-#include "run/joined.h"
+#include "lib/base/rundir/heard.h"
+#include "run/join/joined.h"
 #include "run/lease.h"
 #include "tests/unit/unit.h"
 

@@ -4,8 +4,8 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
-#include "run/export_progress.h"
-#include "run/live.h"
+#include "run/live/export_progress.h"
+#include "run/live/live.h"
 
 static const char running[] =
     "{\"phase\":\"running\",\"step\":41,\"steps\":150,\"loss\":0.4994,\"samples_per_second\":3429."

@@ -1,5 +1,5 @@
 /* Which addresses the hosts of an MPI job take. */
-#include "run/mpi_addresses.h"
+#include "run/launchers/mpi_addresses.h"
 #include "tests/unit/unit.h"
 
 /* wanted: "INDEX=ADDRESS " of each rank */

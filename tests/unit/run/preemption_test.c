@@ -1,9 +1,9 @@
 /* When the Slurm job of a joined site gives up, because its program gets no further. */
 #include <time.h>
 
-#include "base/trees.h"
-#include "run/join_leader.h"
-#include "run/preemption.h"
+#include "lib/base/files/trees.h"
+#include "run/join/join_leader.h"
+#include "run/launchers/preemption.h"
 #include "tests/unit/unit.h"
 
 static char dir[] = "/tmp/viaduct-test-XXXXXX";

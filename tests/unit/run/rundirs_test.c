@@ -9,8 +9,8 @@
 #include <unistd.h>
 
 #include "run/rundirs.h"
-#include "coordinator/log.h"
-#include "net/net.h"
+#include "coordinator/log/log.h"
+#include "lib/net/net.h"
 #include "tests/unit/ckpt/sample.h"
 #include "tests/unit/unit.h"
 

@@ -3,10 +3,10 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
-#include "base/service.h"
+#include "lib/base/rundir/service.h"
 #include "run/run.h"
-#include "run/slurm_notes.h"
-#include "run/slurm_run.h"
+#include "run/launchers/slurm_notes.h"
+#include "run/launchers/slurm_run.h"
 #include "tests/unit/unit.h"
 
 static struct rundir run;

@@ -7,8 +7,8 @@
 
 #include <cmocka.h>
 
-#include "base/base.h"
-#include "store/private.h"
+#include "lib/base/base.h"
+#include "lib/store/private.h"
 
 static void test_addresses(void **state)
 {

@@ -33,7 +33,7 @@ from ..tensors.local_shards import local
 from ..tensors.trail import Trail
 from . import tensor_lists
 
-SHORT_ROUND_STEPS = 10      # base/pace.h has the reason, and the same rule
+SHORT_ROUND_STEPS = 10      # lib/base/training/pace.h has the reason, and the same rule
 
 
 class _LateState(TypedDict, total=False):

@@ -18,7 +18,7 @@ from ... import library
 from ...errors import ViaductError
 
 SUFFIX = ".age"
-TAG = r"\.([0-9a-f]{8})-[0-9a-f]{16}\.age"      # of a published file: see base/security/crypt.h
+TAG = r"\.([0-9a-f]{8})-[0-9a-f]{16}\.age"      # of a published file: see lib/base/security/crypt.h
 ATTEMPTS = 3
 _TEMPORARY = -7
 

@@ -1,4 +1,4 @@
-"""Calls the rule of base/finite.h for NaN and infinity in a model. No torch."""
+"""Calls the rule of lib/base/training/finite.h for NaN and infinity in a model. No torch."""
 from __future__ import annotations
 
 import ctypes as c

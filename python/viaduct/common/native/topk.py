@@ -1,4 +1,4 @@
-"""Applies the codec `top-k` of base/topk.h to tensors.
+"""Applies the codec `top-k` of lib/base/training/topk.h to tensors.
 
 A code is a fp32 tensor too, as the link's are.
 """

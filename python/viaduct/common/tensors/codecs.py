@@ -1,4 +1,4 @@
-"""bf16, int8 and int4 in torch operations, with the bytes of base/encoding.c on any device.
+"""bf16, int8 and int4 in torch operations, with the bytes of training/encoding.c on any device.
 
 Each float operation here rounds once, as IEEE 754 prescribes. None waits for the device.
 

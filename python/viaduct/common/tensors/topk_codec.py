@@ -1,6 +1,6 @@
-"""The codec top-k in torch operations, with the bits of base/topk.c on any device.
+"""The codec top-k in torch operations, with the bits of lib/base/training/topk.c on any device.
 
-A row is one group of base/topk.h, filled up with zeros. Tensors whose groups are equally wide share
+A row is one group of topk.h, filled up with zeros. Tensors whose groups are equally wide share
 their kernels. Nothing waits for the device, and nothing uses atomic sums, which drop denormals.
 """
 from __future__ import annotations
@@ -98,7 +98,7 @@ def _choose(rows: Tensor, k: int) -> Tensor:
 
 
 def _mean(magnitudes: Tensor, counts: Tensor) -> Tensor:
-    """Of those that count in the last dimension, added in the order of mean_of in base/topk.c."""
+    """Of those that count in the last dimension, added in the order of mean_of in topk.c."""
     k = magnitudes.shape[-1]
     sums = pad(torch.where(counts, magnitudes, 0.0), (0, (1 << (k - 1).bit_length()) - k))
     while half := sums.shape[-1] // 2:

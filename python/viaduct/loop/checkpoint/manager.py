@@ -271,7 +271,7 @@ class CheckpointManager:
         self._tell_saved(label_of(self._folder / folder_name(label)) or label, False, done)
 
     def _note_stop(self, slot: int | None) -> None:
-        """run/resume_line.c tells from this file how many steps a resume repeats."""
+        """run/resume/resume_line.c tells from this file how many steps a resume repeats."""
         self._stopped_at = None if slot is None else self.slots[slot]
         self._write_stop_note()
 

@@ -12,7 +12,7 @@ from ...common.checkpoint.labels import Key, Label
 from ..sync.notes import MEET
 from .records import MeetFields, Offer
 
-LEADER_SPAN, LEADER_OFFERS_OWN = 1 << 20, 1 << 62       # of base/leader.h
+LEADER_SPAN, LEADER_OFFERS_OWN = 1 << 20, 1 << 62       # of lib/base/rundir/leader.h
 Notes = Mapping[str, MeetFields]        # of one round, by site, in the spec's order
 
 

@@ -28,7 +28,7 @@ Say = Callable[[str], None]
 LOOK_S = 0.1
 PIECE_BYTES = 1 << 18
 PR_SET_PDEATHSIG = 1
-NOTES = ("finished", "stopped", "failed", "refused", "removed", "drained")      # of run/joined.c
+NOTES = ("finished", "stopped", "failed", "refused", "removed", "drained")      # of join/joined.c
 
 
 def _write(path: Path, content: bytes) -> None:

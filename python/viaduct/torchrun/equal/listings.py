@@ -1,4 +1,4 @@
-"""Gives the entries of a folder the order of rank 0's disk. preload/order.c asks. No torch.
+"""Gives the entries of a folder the order of rank 0's disk. worker/preload/order.c asks. No torch.
 
 Programs number their classes in that order. A sorted order would differ from the one that the
 user's later scripts see.

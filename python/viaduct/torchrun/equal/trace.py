@@ -1,4 +1,4 @@
-"""The records of preload/reads.c: what one rank's processes read, write and miss. No torch.
+"""The records of worker/preload/reads.c: what one rank's processes read, write and miss. No torch.
 
 The sites compare what the ranks open, and guess no path from names, because programs compute their
 paths and import modules late. A first open costs one append, and a further open only a look into a

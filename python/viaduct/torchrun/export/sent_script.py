@@ -5,7 +5,7 @@ from pathlib import Path
 
 
 def has_received(program: str, *runs: str) -> bool:
-    """Whether this site has got its program from one of these runs (run/enrol.c)."""
+    """Whether this site has got its program from one of these runs (run/join/enrol.c)."""
     return any(Path(program).resolve().is_relative_to(Path(run, "script").resolve())
                for run in runs)
 

@@ -67,7 +67,7 @@ class Copies:
         self._name = place.sites[place.site].name
         self._sites = sites.Sites([site.name for site in place.sites], place.site, self._post,
                                   [place.ranks_of(site)[0] for site in range(len(place.sites))])
-        # As relied_on() in coordinator/core_private.h. A hub is a first site without ranks.
+        # As relied_on() in coordinator/core/core_private.h. A hub is a first site without ranks.
         self._is_relied_on = settings.get("ranks", [1])[0] > 0 and (
             "VIADUCT_VISITING" not in os.environ)
         self._is_first = place.rank in self._sites.ranks

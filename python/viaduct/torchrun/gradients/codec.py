@@ -1,4 +1,4 @@
-"""bf16, int8 and int4 of base/encoding.h, for tensors that lie one after the other in a flat one.
+"""bf16, int8 and int4 of encoding.h, for tensors that lie one after the other in a flat one.
 
 A code is a list of spans: a count of elements (int32, little-endian), and their bytes. Each tensor
 begins a span, or a small gradient would share its scale with a large one. A negative count marks

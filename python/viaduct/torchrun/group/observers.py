@@ -22,7 +22,7 @@ class Codec(Protocol):
 
     @property
     def encoding(self) -> int | None:
-        """Returns its number in base/encoding.h, if each code of a piece fits into one message."""
+        """Returns its number in encoding.h, if each code of a piece fits into one message."""
 
     def after(self, first: int) -> Codec:
         """Returns the codec for the elements from `first` on, which it counts from 0."""

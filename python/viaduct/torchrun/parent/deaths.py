@@ -66,5 +66,5 @@ def verdict(death: Death, earlier: Collection[int]) -> Steps[str]:
             yield Remember(digest := _digest(death.step, ""))
     if digest not in earlier:
         return ""
-    # run/resume_undo.c knows these first words.
+    # run/resume/resume_undo.c knows these first words.
     return verdicts.with_hint(f"the program died twice in the same step, at {text}", hint)

@@ -14,7 +14,7 @@ from ..folder.files import names
 from ..version import pinned
 
 FILE_BYTES_MAX = 1 << 22    # a larger file is data
-UNTRAINED = "version/untrained"     # coordinator/shell_versions.c
+UNTRAINED = "version/untrained"     # coordinator/shell/shell_versions.c
 TEXT = ("the program has already run to its end, so this start only completes the run. To start "
         "it again, resume with other worker.args")
 

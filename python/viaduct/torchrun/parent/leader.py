@@ -33,7 +33,7 @@ from . import actions, proofs, verdicts
 from .actions import Call, Deadline, Notice, Steps, Wait, positions
 from .proofs import State
 
-END_NEVER, END_AT_SAVE, END_NOW = range(3)      # coordinator/core_own.h
+END_NEVER, END_AT_SAVE, END_NOW = range(3)      # coordinator/core/core_own.h
 IDLE_S, LOOK_S, LOOK_SHARE = 0.5, 0.02, 0.05
 SAVE_WAIT_S = 5.0       # for a periodic save that is under way, before the signal
 WAIT_STEPS = 3      # in which a program answers a signal, or proves a save

@@ -57,7 +57,7 @@ ANSWER_S = 8.0          # for the leader to say that the program was meant to en
 REPEAT_S = 10.0         # a coordinator may die between a notice and the stop that follows it
 SWITCH_S = 0.0005       # a call of the program may wait for a thread, while another makes a copy
 PARENTS = 1             # the channel of the post
-HAS_ENDED = "program/ended"             # coordinator/shell_links.c
+HAS_ENDED = "program/ended"             # coordinator/shell/shell_links.c
 
 
 class Finished(Exception):

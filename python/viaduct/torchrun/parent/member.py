@@ -22,7 +22,7 @@ RECENT_S = 30       # a signal from outside that is older belongs to no request
 
 
 def _signal_note() -> tuple[int, ...]:
-    """Returns the time, the signal and the seconds left that run/preemption.c has noted."""
+    """Returns the time, the signal and the seconds left that launchers/preemption.c has noted."""
     path = Path(os.environ["VIADUCT_RUN"], "state", "signal")
     with contextlib.suppress(OSError, ValueError):
         number, left_s = map(int, fresh.read_text(path).split())

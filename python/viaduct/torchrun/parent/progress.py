@@ -14,10 +14,10 @@ from .rounds import Rounds, remember
 from .verdicts import Repeated
 
 LOOK_S = 1.0    # between two calls of look()
-LOST_SECONDS = "viaduct.lost_seconds"   # coordinator/shell_metrics.c
+LOST_SECONDS = "viaduct.lost_seconds"   # coordinator/shell/shell_metrics.c
 TRAINS_AGAIN = "viaduct.trains_again"   # likewise
 
-BATCH, STEPPED = "version/batch", "version/stepped"     # base/versions.h
+BATCH, STEPPED = "version/batch", "version/stepped"     # lib/base/rundir/versions.h
 
 
 class Progress:

@@ -18,7 +18,7 @@ from .agreement import DONE, MEETS, NOTE_BYTES, Note, Notes, Past, Start
 NOTE_ELEMENTS = NOTE_BYTES // 4
 TENSORS = 32    # one for each site, and enough that each server has a block
 ERRORS_MAX = 16     # different ones, of a site in one start
-LEADER_SPAN, LEADER_OFFERS_OWN = 1 << 20, 1 << 62    # base/leader.h
+LEADER_SPAN, LEADER_OFFERS_OWN = 1 << 20, 1 << 62    # lib/base/rundir/leader.h
 
 
 def _past_path() -> Path:

@@ -6,11 +6,11 @@ from typing import Callable
 
 from ...consistency.metric_names import NAME_BYTES, REFUSED, cut, printable
 
-# coordinator/program.c and coordinator/shell_metrics.c
+# coordinator/program.c and coordinator/shell/shell_metrics.c
 RESERVED = "viaduct."
 LOSS, LEARNING_RATE, PLANNED_STEPS = "viaduct.loss", "viaduct.lr", "viaduct.steps"
 STARTING, AWAITED = "viaduct.starting", "viaduct.awaited"
-NAMES_MAX = 64      # VALUE_NAMES_LIMIT in net/msg.h, which leaves out the reserved ones
+NAMES_MAX = 64      # VALUE_NAMES_LIMIT in lib/net/msg.h, which leaves out the reserved ones
 
 _FILLERS = {"train", "training", "step", "batch", "iter", "total"}
 _MEANINGS = {"loss": LOSS, "lm loss": LOSS, "loss metrics global avg": LOSS,

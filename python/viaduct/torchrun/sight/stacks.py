@@ -16,7 +16,7 @@ from types import FrameType
 
 from .. import channel, processes
 
-PREFIX = "viaduct: stack: "     # run/echo.c keeps such lines off the terminal
+PREFIX = "viaduct: stack: "     # run/live/echo.c keeps such lines off the terminal
 SIGNAL = signal.SIGWINCH        # it ends no process, and any program in a terminal may get it
 PID, DUMP = "stack-pid", "stack"    # files in the folder of channel.VARIABLE
 DUMP_S = 0.5

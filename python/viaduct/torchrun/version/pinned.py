@@ -21,8 +21,8 @@ from .reading import ALWAYS, STAMP, SWITCH, VARIABLE, read
 from .written import stamp
 
 IMPORTED = "imported"   # in a version's folder: see imported.py
-RECEIVED_FILE = ".viaduct-received"     # jobs/configuration_place.c
-_BESIDE_SCRIPT, _ABOVE_SCRIPT, _IN_WORKING_FOLDER = 1, 2, 4     # jobs/pack.h
+RECEIVED_FILE = ".viaduct-received"     # jobs/travel/configuration_place.c
+_BESIDE_SCRIPT, _ABOVE_SCRIPT, _IN_WORKING_FOLDER = 1, 2, 4     # jobs/travel/pack.h
 _SHELLS = ("sh", "bash", "dash", "zsh")
 
 
@@ -35,7 +35,7 @@ class _File(NamedTuple):
 
 
 def unpack(image: bytes) -> Iterator[tuple[str, int, bytes]]:
-    """Yields the name, the flags and the content of each file (jobs/pack.c)."""
+    """Yields the name, the flags and the content of each file (jobs/travel/pack.c)."""
     def number(at: int, size: int) -> int:
         return int.from_bytes(image[at:at + size], "little")
 
@@ -62,7 +62,7 @@ def is_a_setting(name: str, argv: Sequence[str]) -> bool:
 
 
 def _number(run: str) -> int:
-    words = (read(f"{run}/state/version") or b"").split()      # base/versions.c
+    words = (read(f"{run}/state/version") or b"").split()      # lib/base/rundir/versions.c
     return int(words[0]) if words else 0
 
 
@@ -106,7 +106,7 @@ def received(run: str) -> Iterator[tuple[str, str]]:
 def _files(run: str, argv: Sequence[str]) -> Iterator[tuple[str, bytes, bool]]:
     version = folder_of(run)
     yield from snapshot(version, argv)
-    # A joined site may have an older checkout in its working folder: jobs/configuration_place.c.
+    # A joined site may have an older checkout in its working folder: travel/configuration_place.c.
     for name, _, content in unpack(read(f"{run}/state/modules") or b""):
         yield name, content, True
     for folder, _, names in os.walk(top := f"{version}/{IMPORTED}"):

@@ -218,7 +218,7 @@ class Metrics:
         has_finite = self._finite.found or (self._sealed[2] and not math.isnan(self._sealed[1]))
         self._sealed = [a + b for a, b in zip(self._sealed, self._open)]
         if not math.isfinite(self._sealed[1]):
-            # coordinator/core_own.c must know whether all were bad. NaN survives the ranks' sum.
+            # core/core_own.c must know whether all were bad. NaN survives the ranks' sum.
             self._sealed[1] = math.inf if has_finite else math.nan
         self._finite = _FiniteSteps()
         # Batches behind the newest step were skipped.

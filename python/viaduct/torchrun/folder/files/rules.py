@@ -23,7 +23,7 @@ class Rules(NamedTuple):
 
 
 def of_spec(spec: Any, resumed: str = "") -> Rules:
-    """spec: what launch/torchrun.c has put under "torchrun"."""
+    """spec: what jobs/launch/torchrun.c has put under "torchrun"."""
     return Rules(spec.get("logs", ()), spec.get("state", ()), spec.get("local", ()),
                  spec.get("marker", ""), resumed, spec.get("missing_ok", False))
 

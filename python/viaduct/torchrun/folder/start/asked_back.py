@@ -27,11 +27,11 @@ from ..files.stored import Copy
 from ..saves import deletions
 from . import going_back, restoring, returning
 
-OF_NEW_RUN = "new"      # in place of a generation; run/origin_sites.c
+OF_NEW_RUN = "new"      # in place of a generation; run/resume/origin_sites.c
 
 
 def _read() -> tuple[str, str]:
-    path = Path(os.environ["VIADUCT_RUN"], "state", "asked-back")     # run/version_start.c
+    path = Path(os.environ["VIADUCT_RUN"], "state", "asked-back")     # run/apply/version_start.c
     cached.refresh(path.parent)
     before, _, save = (path.read_text() if path.exists() else "0 ").partition(" ")
     return before, save
@@ -126,7 +126,7 @@ def go_back(shelf: Shelf, sites: Sites, link: Link, root: Path, save: str) -> No
 
 
 def set_abandoned_aside(shelf: Shelf, back: Sequence[int], asked_after: int) -> None:
-    """Does for this site's later copies what run/origin_back.c does at the coordinator.
+    """Does for this site's later copies what run/resume/origin_back.c does at the coordinator.
 
     back: of restoring.went_back(). asked_after: of request().
     """

@@ -1,6 +1,6 @@
 """Makes a copy for `--resume --from`, of a save that has no copy of its own.
 
-That save lies in the folder or in a later copy. run/origin_save.c starts this module:
+That save lies in the folder or in a later copy. run/resume/origin_save.c starts this module:
 
     python3 -m viaduct.torchrun.folder.start.going_back FOLDER SAVE GENERATION SETTINGS [TARGET]
 
