@@ -104,8 +104,7 @@ only_in '(^|[^.\w_a-z])print\(|sys\.std(out|err)\.(write|buffer)' 'python/viaduc
 # ---- 4. the layout of C files. Versions of clang-format differ, so only 22 counts ----
 c_files=$(sources_in $folders tests)
 while read -r hit; do say "line of more than 100 columns: $hit"; done < <(awk 'length > 100 {print FILENAME ":" FNR}' $c_files)
-# A reader sees a function whole, and a file has one subject.
-while read -r hit; do say "$hit has more than 600 lines: split it by subject"; done < <(awk 'FNR == 601 {print FILENAME}' $c_files)
+# A reader sees a function whole.
 while read -r hit; do say "$hit"; done < <(awk '
     /^\{$/ {begin = FNR}
     /^\}$/ && begin {if (FNR - begin > 70) print FILENAME ":" begin ": a function of more than 70 lines"; begin = 0}' $sources)

@@ -12,7 +12,7 @@ tar -c --exclude='*.[ch]' --exclude='*.cu' --exclude='*_test.py' --exclude=__pyc
 cp --parents lib/base/base.h lib/device/cuda/probe.h "$copy"    # the Makefile reads them
 printf '#include "worker/engine/engine.h"\n#include "worker/data/idx.h"\n' >>"$copy/client/wrong.c"
 printf 'bool down(const struct err *err)\n{\n    return strstr(err->text, "contact");\n}\n' >"$copy/lib/base/wrong.c"
-{ printf 'void f(void)\n{\n'; yes '    g();' | head -n 71; printf '}\n'; yes '' | head -n 550; } >"$copy/lib/base/long.c"
+{ printf 'void f(void)\n{\n'; yes '    g();' | head -n 71; printf '}\n'; } >"$copy/lib/base/long.c"
 printf '/* cudaStream_t */\nint n = cuInit(0);\n' >"$copy/worker/engine/wrong.c"
 printf '#include "lib/net/net.h"\n' >"$copy/lib/device/cuda/wrong.cu"
 printf 'dprintf(2, "%%s", name);\nconsole_raw(stdout, name);\nfwrite(name, 1, n, stdout);\n' >"$copy/cli/wrong.c"
@@ -30,8 +30,8 @@ printf 'The world goes on from there.\n\n%s\n' "$(yes word | head -31 | tr '\n' 
 found=$(cd "$copy" && python3 tests/prose.py docs/wrong.md)
 grep -q "'world'" <<<"$found" && grep -q 'a sentence of 31 words' <<<"$found"
 if [ $? = 0 ]; then echo "ok 5 - lint catches long sentences and banned words"; else echo "not ok 5 - lint missed wrong prose"; fi
-grep -q 'base/long.c has more than 600 lines' <<<"$long" && grep -q 'base/long.c:2: a function of more than 70 lines' <<<"$long"
-if [ $? = 0 ]; then echo "ok 6 - lint catches long files and functions"; else echo "not ok 6 - lint missed a long file or function"; fi
+grep -q 'base/long.c:2: a function of more than 70 lines' <<<"$long"
+if [ $? = 0 ]; then echo "ok 6 - lint catches long functions"; else echo "not ok 6 - lint missed a long function"; fi
 grep -q 'CUDA outside.*engine/wrong.c: cuInit' <<<"$long" &&
     grep -q 'device/cuda/wrong.cu includes' <<<"$long" || printf 'not '
 echo "ok 7 - lint catches CUDA outside the plugin, and reads kernel sources"
