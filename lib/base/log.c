@@ -65,44 +65,41 @@ void text_shorten(char *out, size_t size, const char *text)
     memcpy(out + (end ? end : room), " ...", sizeof " ...");
 }
 
+/* Writes the first character of s as JSON has it. Returns how many bytes of s that is. */
+static unsigned escape(const unsigned char *s, char out[ESCAPE_BYTES + 1])
+{
+    const unsigned length = utf8_length(s);
+    if (length == 0)
+        snprintf(out, ESCAPE_BYTES + 1, "?");
+    else if (*s == '"' || *s == '\\' || *s == '\n')
+        snprintf(out, ESCAPE_BYTES + 1, "\\%c", *s == '\n' ? 'n' : *s);
+    else if (*s < 0x20 || *s == 0x7f)
+        snprintf(out, ESCAPE_BYTES + 1, "\\u%04x", *s);
+    else
+        *(char *)mempcpy(out, s, length) = '\0';
+    return MAX(length, 1u);
+}
+
 int json_quote(char *out, size_t size, const char *s)
 {
-    size_t n = 0;
-#define PUT(c)                  \
-    do {                        \
-        if (n + 1 < size)       \
-            out[n] = (char)(c); \
-        n++;                    \
-    } while (0)
-    PUT('"');
-    unsigned length;
-    for (const unsigned char *p = (const unsigned char *)s; *p; p += length) {
-        char esc[8];
-        length = 1;
-        if (*p >= 0x20 && *p < 0x7f && *p != '"' && *p != '\\') { /* nearly all there is */
-            PUT(*p);
-            continue;
+    size_t needed = 1, written = 1; /* with the first quote */
+    for (const unsigned char *p = (const unsigned char *)s; *p;) {
+        char escaped[ESCAPE_BYTES + 1];
+        p += escape(p, escaped);
+        const size_t length = strlen(escaped);
+        needed += length;
+        if (needed + sizeof "\"" <= size) {
+            memcpy(out + written, escaped, length);
+            written = needed;
         }
-        length = utf8_length(p);
-        if (length == 0)
-            snprintf(esc, sizeof esc, "?");
-        else if (*p == '"' || *p == '\\')
-            snprintf(esc, sizeof esc, "\\%c", *p);
-        else if (*p == '\n')
-            snprintf(esc, sizeof esc, "\\n");
-        else if (*p < 0x20 || *p == 0x7f)
-            snprintf(esc, sizeof esc, "\\u%04x", *p);
-        else
-            snprintf(esc, sizeof esc, "%.*s", (int)length, (const char *)p);
-        length = MAX(length, 1u);
-        for (const char *e = esc; *e; e++)
-            PUT(*e);
     }
-    PUT('"');
-#undef PUT
-    if (size)
-        out[n < size ? n : size - 1] = '\0';
-    return (int)n;
+    if (size >= sizeof "\"\"") {
+        out[0] = '"';
+        memcpy(out + written, "\"", sizeof "\"");
+    } else if (size) {
+        out[0] = '\0';
+    }
+    return (int)needed + 1;
 }
 
 /* YAML 1.1 takes 1e-08 for text. */

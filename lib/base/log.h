@@ -45,8 +45,8 @@ void log_warn_few(struct log *l, struct log_few *few, const char *fmt, ...)
 char *text_plain(char *s);
 /* Copies text. If it does not fit, the copy ends with a whole word and " ...". size >= 8. */
 void text_shorten(char *out, size_t size, const char *text);
-/* Appends s as a JSON string with quotes; returns bytes needed, as snprintf. Broken UTF-8 becomes
- * '?'. */
+/* Writes s as a JSON string with quotes; returns bytes needed, as snprintf. Broken UTF-8 becomes
+ * '?'. A text that does not fit is cut between two characters, and is still a JSON string. */
 int json_quote(char *out, size_t size, const char *s);
 /* A finite number with the fewest digits that read back as the same one, as YAML 1.1, YAML 1.2 and
  * JSON take it: 0.9, 1.0e-08, 1000000. */

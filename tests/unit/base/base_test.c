@@ -302,7 +302,13 @@ static void test_json_quote(void **state)
     assert_int_equal(json_quote(out, sizeof out, "a\"b\\\n\x01"), 16);
     assert_string_equal(out, "\"a\\\"b\\\\\\n\\u0001\"");
     assert_true(json_quote(out, 4, "long text") > 4);
-    assert_int_equal(strlen(out), 3);
+    assert_string_equal(out, "\"l\"");
+    for (size_t size = 4; size < 10; size++) {
+        assert_int_equal(json_quote(out, size, "a\tb"), 10);
+        assert_string_equal(out, "\"a\"");
+    }
+    json_quote(out, 5, "a\xc3\xa9");
+    assert_string_equal(out, "\"a\"");
     json_quote(out, sizeof out, "\xc3\xa9\xff\xe2\x82");
     assert_string_equal(out, "\"\xc3\xa9???\"");
 }
