@@ -209,8 +209,8 @@ static int undo(const struct resume_undo *u, const char *dir, const struct job_s
     if (spec->mode == MODE_TORCHRUN && spec->checkpoint_folder)
         fprintf(stderr,
                 "viaduct run: warning: the folder %s stays as this attempt has left it%s. A resume "
-                "and the export take the run's newest copy. To get that copy's files: python3 -m "
-                "viaduct.torchrun.folder RUN/ckpt/SITE/step-N NEW_FOLDER\n",
+                "and the export take the run's newest copy. To get that copy's files: viaduct "
+                "ckpt unpack RUN NEW_FOLDER\n",
                 spec->checkpoint_folder, u->goes_back ? ", with the earlier step" : "");
     /* They may have taken the spec that was refused. */
     for (uint32_t i = 1; u->outdates_sites && i < spec->site_count; i++)

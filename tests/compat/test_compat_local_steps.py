@@ -2,7 +2,6 @@
 import os
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 
 import harness
@@ -66,9 +65,8 @@ def test_the_copy_of_an_unchanged_program_resumes_and_unpacks(old, workspace, mo
         lose_checkpoints_after(world.dir, 4)
         for lost in world.dir / "state/folder", world.site("a") / "out", world.site("b") / "out":
             shutil.rmtree(lost)
-        subprocess.run([sys.executable, "-m", "viaduct.torchrun.folder",
-                        world.dir / "ckpt/b/step-00000004", workspace / "unpacked"], check=True,
-                       env={**TODAY.environment(), "PYTHONPATH": str(TODAY.tree / "python")})
+        subprocess.run([TODAY.program, "ckpt", "unpack", world.dir / "ckpt/b/step-00000004",
+                        workspace / "unpacked"], check=True, env=TODAY.environment())
         assert (workspace / "unpacked/save.pt").read_bytes() == saved
         found = complete(world, TODAY, monkeypatch, "--resume")
     assert found == [line.replace("from step 0", "from step 4") for line in wanted]

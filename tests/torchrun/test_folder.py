@@ -4,7 +4,6 @@ import os
 import random
 import shutil
 import subprocess
-import sys
 import threading
 import time
 import tracemalloc
@@ -632,13 +631,6 @@ def test_a_copy_can_be_unpacked_but_not_merged(make, monkeypatch):
     advice = harness.viaduct("ckpt", "show", run.copy(2).folder).stdout.split("files: viaduct ")[1]
     assert harness.viaduct(*advice.split()[:3], run.folder / "advised").returncode == 0
     assert files_in(run.folder / "advised") == files
-    # A resume that is undone advises this command.
-    command = [sys.executable, "-m", "viaduct.torchrun.folder", run.copy(2).folder,
-               run.folder / "unpacked"]
-    ends = [subprocess.run(command, cwd=harness.ROOT / "python", capture_output=True, text=True,
-                           check=False) for _ in range(2)]
-    assert files_in(run.folder / "unpacked") == files
-    assert [end.returncode for end in ends] == [0, 1] and "exists" in ends[1].stderr
     result = subprocess.run([harness.PROGRAM, "ckpt", "merge", run.copy(2).folder,
                              run.copy(2, "b").folder, "--out", run.folder / "merged"],
                             capture_output=True, text=True, check=False)
