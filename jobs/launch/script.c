@@ -69,7 +69,7 @@ static void add_own_files(const struct job_worker *w, struct worker_command *c)
     static const char *const packages[] = {"python", "../lib/viaduct/python", NULL};
     static const char *const hooks[] = {"python/viaduct/torchrun/entry/hook",
                                         "../lib/viaduct/python/viaduct/torchrun/entry/hook",
-                                        "../../world/entry/hook", /* in a wheel */
+                                        "../../torchrun/entry/hook", /* in a wheel */
                                         NULL};
     char own[PATH_MAX];
     ssize_t n = readlink("/proc/self/exe", own, sizeof own - 1);
