@@ -1,9 +1,10 @@
 """Runs a command under PyTorch's own torchrun on loopback, as the reference of a rehearsal.
 
-usage: python3 -m viaduct.common.rehearsal.plain_torchrun VARIABLES CPU_DEFAULTS TORCHRUN_ARG...
+usage: python3 -m viaduct.common.rehearsal.plain_torchrun TORCHRUN_ARG...
 
-The first two are JSON objects for the environment of the ranks. torchrun itself starts without
-them, so that it stays as it is. CPU_DEFAULTS counts only if there is no GPU.
+VIADUCT_RANK_VARIABLES has two JSON objects for the environment of the ranks, which may hold
+secrets. torchrun itself starts without them, so that it stays as it is. The second one has
+defaults, which count only if there is no GPU.
 """
 from __future__ import annotations
 
@@ -17,12 +18,13 @@ from torch.distributed import run as torchrun
 from ... import rendezvous
 
 
-def main(variables: str, cpu_defaults: str, *words: str) -> None:
+def main(*words: str) -> None:
+    variables, cpu_defaults = json.loads(os.environ.pop("VIADUCT_RANK_VARIABLES"))
     # torchrun shares this store. Its own would listen on all addresses.
     os.environ.update(RANK="0", MASTER_ADDR=rendezvous.LOOPBACK, MASTER_PORT="0")
     rendezvous.prepare()
-    os.environ.update(json.loads(variables))
-    for name, value in json.loads(cpu_defaults).items():
+    os.environ.update(variables)
+    for name, value in cpu_defaults.items():
         if not torch.cuda.is_available():
             os.environ.setdefault(name, value)
     torchrun.main([f"--master-addr={rendezvous.LOOPBACK}",

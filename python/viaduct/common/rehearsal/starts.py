@@ -71,11 +71,11 @@ def under_torchrun(orders: Orders, folder: Path, command: Sequence[str],
                    working: str | None = None, before: Sequence[str] = ()
                    ) -> contextlib.AbstractContextManager[subprocess.Popen[bytes]]:
     """Runs the command with the ranks of all sites. before: a program that starts each rank."""
-    env = {"GLOO_SOCKET_IFNAME": "lo", "NCCL_SOCKET_IFNAME": "=lo", **os.environ}
+    env = {"GLOO_SOCKET_IFNAME": "lo", "NCCL_SOCKET_IFNAME": "=lo", **os.environ,
+           "VIADUCT_RANK_VARIABLES": json.dumps([variables, cpu_defaults or {}])}
     if any(site.get("gpus") == 0 for site in orders.sites):
         env["CUDA_VISIBLE_DEVICES"] = ""
     return _running([orders.python, "-m", "viaduct.common.rehearsal.plain_torchrun",
-                     json.dumps(variables), json.dumps(cpu_defaults or {}),
                      f"--nproc-per-node={len(orders.ranks)}", f"--log-dir={folder}",
                      "--redirects=3", "--", *before,
                      *[orders.python] * command[0].endswith(".py"), *command], env, folder, working)
