@@ -69,7 +69,7 @@ def saves_in_background() -> bool:
 
 
 def note_signal() -> None:
-    """A handler may interrupt a step, so its save needs a proof of its own."""
+    """Notes a signal within a step, because a save by its handler needs a proof of its own."""
     for steps in _steps:
         if steps.watcher and channel.is_stepping():
             steps.watcher.before_end()
@@ -108,7 +108,7 @@ def _part(optimizer: Any) -> tuple[int, int]:
 
 
 def _weight_count(optimizer: Any) -> int:
-    """Leaves out frozen weights, which the save of an adapter lacks."""
+    """Counts the optimizer's weights, but not frozen ones, which the save of an adapter lacks."""
     from torch.nn.parameter import is_lazy
     return sum(each.numel() for group in getattr(optimizer, "param_groups", ())
                for each in group["params"]
@@ -116,7 +116,7 @@ def _weight_count(optimizer: Any) -> int:
 
 
 def _weights_checksum(optimizer: Any) -> int:
-    """Covers a sample of this rank's trained weights, and waits once for a GPU. 0: unknown."""
+    """Returns a CRC of a sample of this rank's trained weights, or 0. It waits once for a GPU."""
     import torch
 
     from ...common.tensors.hashes import bytes_of

@@ -105,12 +105,12 @@ class Copies:
         return missing.cause(self._place, self._post, str(self._root or ""), paths)
 
     def _exchange_rates(self, now: dict[str, Any] | None = None) -> dict[str, Any]:
-        """Serves saving/rate_hooks.py at rank 0."""
+        """Notes the rates of saving/rate_hooks.py at rank 0, and returns the restored copy's."""
         self._shelf.rates = now or self._shelf.rates
         return self.label.get("rates") or {}
 
     def is_full(self) -> bool:
-        """PyTorch's error for a full disk does not say so."""
+        """Returns whether the folder's disk is full, which PyTorch's error does not say."""
         with contextlib.suppress(OSError):
             if self._root and (usage := shutil.disk_usage(self._root)).total:
                 return usage.free < FULL_BYTES
@@ -226,7 +226,7 @@ class Copies:
         return f"site {self._name} cannot keep checkpoint.folder: {error}"
 
     def _check_resume(self, weight_count: int = 0, checksum: int = 0) -> bool:
-        """Serves rank 0 before its first step. Returns whether it must ask before the next one."""
+        """Judges the resume before a step of rank 0, or returns True: it must ask again."""
         self._weight_count, self._checksum = weight_count, checksum
         if not self.is_warming_up:
             self._first_step = self._steps()
@@ -294,7 +294,10 @@ class Copies:
             self._wires.check()
 
     def hand_over(self, is_leaving: bool) -> None:
-        """Follows copy_last(), and is collective. is_leaving: the others train on without it."""
+        """Waits for the older saves if all sites that have them are leaving. Collective.
+
+        It follows copy_last(). is_leaving: the others train on without this site.
+        """
         if self._running and self._running[0].may_be_owed:
             with self._naming_site(), self._showing_progress():
                 returning.hand_over(self._shelf, self._link, is_leaving)
@@ -381,7 +384,7 @@ class Copies:
         return replica.history.ledger.claims
 
     def _tell_unmatched(self, root: Path, step: int, has_saves: bool) -> None:
-        """Only at the end is it certain that the program writes no such file. Collective."""
+        """Tells of patterns that no file has matched, which only the end shows. Collective."""
         def paths() -> Iterator[str]:
             yield from claimed()    # also deleted ones
             for folder, subfolders, files in os.walk(root):

@@ -27,11 +27,11 @@ SAVES_NAMED = 12
 
 
 class Missing(Exception):
-    """Names the saves that exist."""
+    """Reports that there is no such save, and names those that exist."""
 
 
 def _of_step(listing: Listing, step: int) -> set[str]:
-    """Adds what lay beside that save before the first step, such as a configuration."""
+    """Returns a step's save, with what lay beside it before the first step, such as settings."""
     if all(entry.step != step for entry in entries.saves(listing).values()):
         return set()
     save = {path for path, entry in listing.items() if entry.kind == FILE and entry.step == step}
@@ -41,7 +41,7 @@ def _of_step(listing: Listing, step: int) -> set[str]:
 
 
 def _below(listing: Listing, top: str) -> set[str]:
-    """Follows a link such as `last`, whose target would otherwise be left behind."""
+    """Returns `top` and the paths below it. A link such as `last` takes its target along."""
     found = {path for path in listing if top in (path, *entries.ancestors(path))}
     if top in listing and listing[top].kind == entries.LINK:
         target = os.path.normpath(entries.below(entries.parent_of(top), listing[top].content))
@@ -76,7 +76,7 @@ def describe(listings: Sequence[Listing]) -> str:
 
 
 def unpack(copy: Copy, chosen: Listing, target: Path) -> None:
-    """The target appears only when it is whole."""
+    """Writes the chosen files into the target, which appears only when it is whole."""
     draft = target.with_name(f".{target.name}.{secrets.token_hex(4)}")
     is_secret = any(path.suffix == encrypted.SUFFIX for path in copy.files.values())
     draft.mkdir(0o700 if is_secret else modes.of_root(copy.entries), parents=True)
@@ -88,7 +88,7 @@ def unpack(copy: Copy, chosen: Listing, target: Path) -> None:
 
 
 def _copies(source: Path) -> list[Path]:
-    """Returns the newest first, and last those from which the run has gone back."""
+    """Returns the copies, the newest first, and last those from which the run has gone back."""
     if (source / hdf5.MANIFEST).exists():
         return [source]
     found = []

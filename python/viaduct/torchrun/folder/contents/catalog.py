@@ -62,7 +62,10 @@ def decode_pieces(rows: object) -> list[Piece]:
 
 
 class Catalog:
-    """Any thread may call it. `changed` guards the items, and wakes those who wait for one."""
+    """Keeps an item for each content. Any thread may call it.
+
+    `changed` guards the items, and wakes those who wait for one.
+    """
 
     def __init__(self, pool: Pool) -> None:
         self.pool, self.changed = pool, threading.Condition()
@@ -156,7 +159,7 @@ class Catalog:
                 self.enqueue(item)
 
     def add(self, chunks: Iterable[bytes], size_bytes: int) -> Piece:
-        """Takes a content of one piece. Its hash is its key."""
+        """Stores a content of one piece, and returns that piece. Its hash is its key."""
         piece = self.pool.add(chunks, size_bytes)
         with self.changed:
             # Waking all threads would cost more than the rest of a small file's way.

@@ -45,7 +45,7 @@ class _Window(io.RawIOBase):
 
 
 def _zip_members(file: _Window, least_bytes: int) -> Iterator[Span]:
-    """A distributed checkpoint has one archive of torch.save after another."""
+    """Yields the spans of large members. A distributed checkpoint has many archives in a row."""
     while file.end > 0:
         at = file.seek(-_ZIP64_END.size, io.SEEK_END)
         signature, own_at = _ZIP64_END.unpack(file.read())
@@ -71,7 +71,7 @@ def _tensors(file: _Window, least_bytes: int) -> Iterator[Span]:
 
 
 def tensors(size_bytes: int, read: Read, least_bytes: int) -> list[Span]:
-    """Returns those of at least that size, in order. They lie in the file, and do not overlap."""
+    """Returns the spans of tensors of at least that size: sorted, disjoint and inside the file."""
     found: list[Span] = []
     with contextlib.suppress(zipfile.BadZipFile, struct.error, ValueError, LookupError, TypeError,
                              ArithmeticError, RuntimeError):

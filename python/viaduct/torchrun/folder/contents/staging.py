@@ -49,7 +49,7 @@ def spans_of(found: Entry) -> list[tuple[int, int]]:
 
 
 def _ends_of(path: Path, found: Entry) -> str:
-    """Tells a log that has grown from another file that has got its inode number."""
+    """Hashes a log's two ends, to tell it after growth from another file with its inode number."""
     size_bytes = min(found.size_bytes, ENDS_BYTES)
     return disk.sha256_of(chunk for at in (0, found.size_bytes - size_bytes)
                           for chunk in disk.read(path, found, at, size_bytes))
@@ -143,7 +143,7 @@ class Stager:
             raise disk.Changed(path.name)
 
     def _block_spans(self, loan: Loan) -> list[tuple[int, int]]:
-        """Only a large file that goes to other sites has any."""
+        """Returns a loan's block spans. Only a large file that goes to other sites has any."""
         def read(offset: int, size_bytes: int) -> bytes:
             return b"".join(disk.read(loan.path, loan.found, offset, size_bytes))
 

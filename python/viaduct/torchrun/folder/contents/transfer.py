@@ -103,7 +103,7 @@ class Transfer:
 
     # ---- the sender ----
     def _read_piece(self, sha256: str) -> Iterator[bytes]:
-        """Ends early if the piece is gone. The receiver sees that by its hash."""
+        """Yields a piece's chunks, or fewer if it is gone. The receiver sees that by its hash."""
         with contextlib.suppress(KeyError, FileNotFoundError, ViaductError):
             yield from filter(None, self._catalog.pool.read_piece(sha256))
 

@@ -201,7 +201,7 @@ class Copier:
                 f"a restart that reads {path} will stop the run, because {doubtful.CAUSE}"))
 
     def _copy(self, cut: int, early: list[int] | None = None) -> None:
-        """early: the batches that have followed the step of that moment."""
+        """Copies the state at a cut. early: the batches that have followed that moment's step."""
         was_overwritten, self._tried, self._overwritten = bool(self._overwritten), cut, ""
         clock = early or cuts.batches_at(self._spans, self._journal.start.disks, cut)
         self._replica.await_batches(clock)

@@ -21,11 +21,11 @@ from ..files.stored import Piece
 
 
 class Owed(stored.Copy):
-    """Lives only in memory, so no later start, store or export can take it for a checkpoint."""
+    """A copy that lives only in memory, so no start, store or export takes it for a checkpoint."""
 
     def __init__(self, catalog: Catalog, listing: Listing, extras: dict[str, str],
                  label: dict[str, Any]) -> None:
-        """The catalog must know the pieces of all contents."""
+        """Lists the copy's files. The catalog must know the pieces of all contents."""
         stored.Blobs.__init__(self, Path())
         self._catalog, self.label, self.extras = catalog, label, extras
         self.entries = {path: catalog.hashed(entry)._replace(version=0)

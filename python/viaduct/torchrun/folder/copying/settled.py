@@ -111,7 +111,7 @@ class Settled:
         return {**self.above(recent), **recent}
 
     def _old(self, recent: Claims, logs: Collection[str], newest: stored.Copy) -> list[str]:
-        """Leaves out the files by which the next copy finds its step and its marker."""
+        """Returns the old copied paths, but none that give the next copy its step or marker."""
         copied = {path: entry for path, versions in recent.items()
                   if versions is self._copied.get(path) and path not in logs
                   and (entry := newest.entries.get(path)) and entry.kind != LOG}

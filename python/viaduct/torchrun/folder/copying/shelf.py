@@ -53,7 +53,7 @@ def folder_of(site: str) -> Path:
 
 
 def without_logs(claims: Claims, logs: Collection[str]) -> Claims:
-    """Leaves out the logs, but not a folder or a link that has got the name of one."""
+    """Returns the claims without logs. A folder or a link that has got the name of one stays."""
     kept = {path: {tag: entry for tag, entry in versions.items() if not entry.has_bytes}
             if path in logs or names.is_log(path) else versions
             for path, versions in claims.items()}
@@ -307,7 +307,7 @@ class Shelf:
                 self._publish({**listing, **files}, extras, label)
 
     def _take(self, older: Copy, listing: Listing, step: int) -> tuple[dict[str, str], Listing]:
-        """Takes into the pool its extra state, and its versions of files that changed later."""
+        """Adds to the pool an older copy's extra state and its versions of files changed later."""
         def add(digest: str, size_bytes: int = 0) -> str:
             return self._catalog.add(older.read(digest), size_bytes).sha256
 
@@ -408,7 +408,7 @@ class Shelf:
                          hooks._replace(logs=lambda _: logs), doubts)
 
     def _logs_of_save(self, listing: Listing, cut: int, hooks: Hooks) -> Listing:
-        """A save in the background has the state from which its job began, and so must the logs."""
+        """Returns the logs as of the newest save. In the background, that is when its job began."""
         step, saves = resume.newest(listing).step, entries.saves(listing)
         moment, own = self.savers.moment_of(sorted(
             (path for path in saves if saves[path].step == step),

@@ -62,7 +62,7 @@ def locate(target: Any) -> tuple[Path, os.stat_result] | None:
 
 
 def own_start() -> proposals.Start:
-    """The program may have changed its folder, but its parent has not."""
+    """Describes this start with the parent's working folder, as the program may change its own."""
     return proposals.own_start(channel.ask("working_folder") if channel.VARIABLE in os.environ
                                else os.getcwd())
 
@@ -76,7 +76,10 @@ class Saves:
 
     def __init__(self, root: Path, rank: int, ranks: int,
                  keep: Callable[[Saved | None], None] = lambda file: None) -> None:
-        """keep: gets the rank's newest save outside the folder, or None once it saves inside."""
+        """Begins with no saves.
+
+        keep: gets the rank's newest save outside the folder, or None once it saves inside.
+        """
         self._keep = keep
         self._kept: Saved | None = None
         self._root, self._rank, self._judge = root, rank, Judge(root, rank, ranks)
@@ -88,7 +91,7 @@ class Saves:
 
     @contextlib.contextmanager
     def saving(self, target: object, kinds: set[str], unseen: str = WEIGHTS) -> Iterator[None]:
-        """Surrounds a save. unseen: what a file in the folder may hold besides its `kinds`."""
+        """Notes where the enclosed save goes. unseen: what a file in the folder may also hold."""
         step, is_rank = channel.steps(), os.getpid() == self._pid
         if is_rank and step > self._last_step:
             self._last_step = step
@@ -151,7 +154,7 @@ class Saves:
 
 
 def watch_writers(saves: Saves | Sighting) -> None:
-    """Patches inner functions, because programs import and pickle the public ones."""
+    """Shows `saves` each save. Patches inner functions: programs import and pickle public ones."""
     current = threading.local()
 
     @contextlib.contextmanager

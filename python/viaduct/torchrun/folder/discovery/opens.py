@@ -16,22 +16,25 @@ WATCHES_MAX = 2048      # a user has at least 8192, and the ranks need some
 
 
 def _sign_of_use(path: str) -> int:
-    """A rank's scan of a shared disk opens each file, but reads none. Safetensors only maps it."""
+    """Returns the event that shows a file's use: a read, or the open if safetensors maps it.
+
+    A rank's scan of a shared disk opens each file, but reads none.
+    """
     return _OPENED if path.endswith(".safetensors") else _READ
 
 
 class Opens:
-    """Sees all processes of this node. If it cannot watch each file, it reports them as opened."""
+    """Sees this node's processes open files. If it cannot watch each, it reports them as opened."""
 
     def __init__(self, count: int) -> None:
-        """count: of the files that add() will get."""
+        """Starts inotify. count: of the files that add() will get."""
         self._libc = ctypes.CDLL(None)
         self._fd = self._libc.inotify_init1(os.O_CLOEXEC | os.O_NONBLOCK)
         self._sees = self._fd >= 0 and count <= WATCHES_MAX
         self._changed, self._is_first = set[int](), True
 
     def add(self, file: Path, path: str) -> None:
-        """path: the name that the file has in the folder, or will get."""
+        """Watches a file. path: the name that it has in the folder, or will get."""
         if self._sees and self._libc.inotify_add_watch(self._fd, os.fsencode(file),
                                                        _sign_of_use(path) | _CHANGED) < 0:
             self._sees = False

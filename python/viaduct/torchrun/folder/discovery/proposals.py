@@ -32,7 +32,7 @@ _OPTION = re.compile(r"""add_argument\(\s*(?:["']-\w["'],\s*)?["'](--(?:auto[-_]
 
 
 class Proposal(NamedTuple):
-    """Paths are relative to the working folder, if they lie in it."""
+    """The settings proposed for a save. Paths inside the working folder are relative to it."""
 
     save: str
     folder: str
@@ -50,7 +50,7 @@ class Proposal(NamedTuple):
 
 
 def _quoted(word: str) -> str:
-    """So that the spec's loader gives the same word back."""
+    """Quotes a word if need be, so that the spec's loader gives the same word back."""
     is_plain = re.fullmatch(r"[A-Za-z./-][\w./=-]*", word, re.ASCII) and word != "null"
     return word if is_plain else json.dumps(word, ensure_ascii=False).replace("$", "$$")
 
@@ -101,7 +101,7 @@ def _varies(path: Path, named: Collection[Path]) -> bool:
 
 
 def folder_of(files: Sequence[Path], start: Start) -> Path:
-    """Takes the outermost folder of this start, but none that an argument divides further.
+    """Returns the outermost folder of this start, but none that an argument divides further.
 
     It then holds the program's logs too, and a level whose name changes in a way unknown here.
     """
@@ -113,7 +113,7 @@ def folder_of(files: Sequence[Path], start: Start) -> Path:
 
 
 def _newest_name(file: Path, start: Start) -> Path:
-    """Programs copy or link their save to `last` and `best`. Only the first is always new."""
+    """Returns the name of this save that is always new: a copy or link `last`, but not `best`."""
     twins = [file]
     with contextlib.suppress(OSError):
         twins += [each for each in itertools.islice(file.parent.iterdir(), ENTRIES_MAX)
@@ -152,12 +152,15 @@ def resume_args(sources: Iterator[str], pattern: str) -> list[str]:
 
 
 def holds_optimizer(saved: Sequence[Saved]) -> bool:
-    """The files of torch.distributed.checkpoint do not show what they hold."""
+    """Returns whether a save may hold an optimizer. A distributed checkpoint does not show it."""
     return any(OPTIMIZER in each.kinds or names.has_own_marker(each.path.name) for each in saved)
 
 
 def _for_resume(saved: Sequence[Saved]) -> list[Path]:
-    """Leaves out exports: weights beside a whole save, or far from the optimizer's state."""
+    """Returns the paths for a resume, without exports.
+
+    Those are weights beside a whole save, or far from the optimizer's state.
+    """
     if whole := [each.path for each in saved if len(each.kinds) > 1]:
         return [min(reversed(whole), key=lambda each: "best" in each.name)]
     homes = {each.path.parent for each in saved if OPTIMIZER in each.kinds}
@@ -167,8 +170,9 @@ def _for_resume(saved: Sequence[Saved]) -> list[Path]:
 
 
 def propose(saved: Sequence[Saved], start: Start, copy: str = "") -> Proposal:
-    """saved: the files that rank 0 has written between two steps, under their present names.
+    """Proposes the folder and the resume arguments for a save.
 
+    saved: the files that rank 0 has written between two steps, under their present names.
     copy: what a rehearsal without overlays has put before the user's paths.
     """
     def shown(path: Path) -> str:

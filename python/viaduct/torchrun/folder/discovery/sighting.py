@@ -34,7 +34,7 @@ class Sighting:
 
     @contextlib.contextmanager
     def saving(self, target: Any, kinds: set[str], unseen: str = "") -> Iterator[None]:
-        """Surrounds a save. Before the first step, that is rather a cache of a download."""
+        """Notes the enclosed save. Before the first step, that is rather a cache of a download."""
         yield
         if not kinds or not self._has_stepped or self._is_done or os.getpid() != self._pid:
             return
@@ -66,7 +66,7 @@ class Sighting:
                 yield file._replace(path=path)
 
     def look(self) -> None:
-        """Is called when a save has its final name: after the next step, or at the exit."""
+        """Tells of a new save once it has its final name: after the next step, or at the exit."""
         if not (self._files or self._written) or os.getpid() != self._pid:
             return
         with self._lock, contextlib.suppress(OSError):

@@ -33,7 +33,7 @@ def _neighbours(path: Path) -> Iterator[Path]:
 
 
 def present_path(file: Saved) -> Path | None:
-    """Follows the rename with which a program finishes a file or its directory."""
+    """Returns a file's path after the rename with which a program finishes it or its directory."""
     if os.path.exists(file.path):
         return file.path
     for path in itertools.chain(_neighbours(file.path), (

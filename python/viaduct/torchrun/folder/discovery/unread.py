@@ -30,7 +30,7 @@ Watch = Callable[[Collection[str], Callable[[Path, str], None]], None]
 
 
 def note_elsewhere(home: Path, file: Saved | None) -> None:
-    """Runs in the program. None: it saves in the folder after all."""
+    """Records the program's save outside the folder. None: it saves in the folder after all."""
     with contextlib.suppress(OSError):      # a full disk is named at the next copy
         if file:
             (home / ELSEWHERE).write_text(json.dumps([str(file.path), list(file.status)]))
@@ -66,7 +66,7 @@ class Unread:
 
     def __init__(self, root: Path, copy: Listing, home: Path, watch: Watch,
                  first_save_step: int = 0) -> None:
-        """watch: as Keeper.watch, which also knows the files that are still on their way."""
+        """Watches a copy's saves. watch: as Keeper.watch, which also knows files on their way."""
         saves = {path: entry for path, entry in entries.saves(copy).items()
                  if os.path.lexists(root / path)}
         bytes_by_step: Counter[int] = Counter()

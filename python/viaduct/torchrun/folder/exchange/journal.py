@@ -166,7 +166,7 @@ class Journal:
 
     def set_marks(self, rank: int, marks: list[tuple[int, str]], doubt: str = "",
                   saves: int = 0) -> None:
-        """doubt: why the rank's last step is no cut. saves: that the rank has finished so far."""
+        """Stores a rank's marks. doubt: why its last step is no cut. saves: its finished ones."""
         store(self.folder / f"marks-{rank}", [marks, doubt, saves])
 
     def mark_end(self, batch: int) -> None:
@@ -211,7 +211,7 @@ class Journal:
         return notes, [each for count in self._counts for each in count.running]
 
     def set_rest(self, rank: int, rest: tuple[int, int]) -> None:
-        """rest: the rank's moment, and a batch that it has outlived."""
+        """Stores a rank's rest: its moment, and a batch that it has outlived."""
         store(self.folder / f"rest-{rank}", rest)
 
     def rests(self) -> list[Any]:
@@ -235,7 +235,7 @@ class Journal:
 
     # ---- NaN in the weights ----
     def set_checks(self, rank: int, turns: list[tuple[int, bool]], awaited: int) -> None:
-        """turns: from which step the weights had NaN, or none. awaited: an open check's step."""
+        """Stores from which steps the weights had NaN, or none. awaited: an open check's step."""
         store(self.folder / f"weights-{rank}", [turns, awaited])
 
     def checks(self, step: int) -> tuple[int | None, bool]:

@@ -50,7 +50,7 @@ class Left:
             str(root), disk.look(root, entries.ROOT, True).inode))
 
     def missing(self, record: Record, had: Listing, found: Listing) -> Missing:
-        """had: the files of the record's copy. found: those of the folder."""
+        """Sorts the lost paths. had: the files of the record's copy. found: those of the folder."""
         cached.refresh(self._home)
         absent = had.keys() - found.keys()
         if (self._home / RUNNING).exists():
@@ -100,7 +100,7 @@ class Left:
                 (self._home / UNARRIVED).unlink(missing_ok=True)
 
     def add_unarrived(self, paths: list[str]) -> None:
-        """paths: of placeholders that a kill has left. The program may have renamed them."""
+        """Notes the paths of placeholders that a kill has left, which the program may rename."""
         with contextlib.suppress(OSError):
             if paths:
                 known = journal.load(self._home / UNARRIVED, [])

@@ -97,7 +97,10 @@ class Sign:
             wires.spawn(beat)
 
     def _make(self) -> Path | None:
-        """Prefers the working folder, because programs delete the folders around their saves."""
+        """Creates the sign.
+
+        It prefers the working folder, because programs delete the folders around their saves.
+        """
         root = self._root
         disk_number = disk.nearest_existing(root).stat().st_dev
         for home in *{Path.cwd()} & {*root.parents}, disk.nearest_existing(root.parent), root:
@@ -164,7 +167,7 @@ class Sign:
         journal.store(self._record, [sorted(left), has_followed])
 
     def remove(self) -> None:
-        """Follows the run's end. The sign stays for an unfinished run that has had the folder.
+        """Removes the sign at the run's end, unless an unfinished run has had the folder.
 
         It also stays at a joined site, where a copy of this run would get the same folder.
         """

@@ -17,10 +17,10 @@ Handlers = Mapping[str, Callable[..., None]]
 
 
 class Wires:
-    """The first error of any thread ends all of them."""
+    """Runs the threads and carries their messages. The first error of any thread ends them all."""
 
     def __init__(self, mail: Mail | None, rank: int, failed: Callable[[Exception], None]) -> None:
-        """mail: a single rank has none."""
+        """Begins without threads. mail: a single rank has none."""
         self.mail, self.rank, self._failed = cast(Mail, mail), rank, failed
         self.ended = threading.Event()
         self._error: Exception = WorldLost("the start has ended")
@@ -65,7 +65,7 @@ class Wires:
             self._listeners[key][name](self.rank, *arguments, *[data] * bool(data))
 
     def listen(self, key: bytes, handlers: Handlers) -> None:
-        """The handlers get each sender's messages in order, and must not wait for another."""
+        """Passes each sender's messages in order to handlers, which must not wait for another."""
         self._listeners[key] = handlers
         if self.mail:
             self.spawn(self._dispatch, key, handlers)

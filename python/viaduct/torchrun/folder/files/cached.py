@@ -49,7 +49,7 @@ def refresh(folder: Path) -> None:
 
 @contextlib.contextmanager
 def access() -> Iterator[None]:
-    """Surrounds each use of a file of the program. It must be short, and wait for nobody."""
+    """Marks a use of a file of the program. Each use must be short, and wait for nobody."""
     _accesses.add(token := object())
     try:
         yield

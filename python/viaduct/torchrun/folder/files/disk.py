@@ -37,7 +37,7 @@ class Moved(Changed):
 
 
 def has_vanished(error: OSError) -> bool:
-    """A folder on the way may also have become a link that leads in a circle."""
+    """Returns whether an error means that a path is gone. A folder may have become a link loop."""
     return isinstance(error, VANISHED) or error.errno == errno.ELOOP
 
 
@@ -64,7 +64,10 @@ def stale_as_gone() -> Iterator[None]:
 
 
 def again_if_stale(function: Callable[..., _T]) -> Callable[..., _T]:
-    """A lasting error means a broken mount. That must not look as if all files were deleted."""
+    """Wraps a function so that it is retried after an error of a stale file.
+
+    A lasting error means a broken mount. That must not look as if all files were deleted.
+    """
     @functools.wraps(function)
     def repeated(*arguments: object, **keywords: object) -> _T:
         for _ in range(_STALE_TRIES):
@@ -86,7 +89,7 @@ def entry_of(kind: str, status: os.stat_result) -> Entry:
 @again_if_stale
 @cached.access()
 def look(root: Path, path: str, revalidate: bool = False) -> Entry:
-    """revalidate: another node may have written it, which NFS shows only to open()."""
+    """Returns a path's entry. revalidate: NFS shows another node's write only to open()."""
     full = f"{root}/{path}"
     try:
         if revalidate:
@@ -158,7 +161,7 @@ def scan(root: Path, logs: Collection[str] = (), revalidate: bool = False) -> Li
 
 
 def await_tick(files: Iterable[Entry]) -> None:
-    """Until a further write would get another time. Lustre has whole seconds."""
+    """Waits until a further write would give these files another time. Lustre has whole seconds."""
     newest = max((entry.mtime_ns for entry in files if entry.has_bytes), default=0)
     until = newest + (1 if newest % _SECOND_NS else _SECOND_NS)
     ahead_ns = _SECOND_NS // 50 + until - newest    # a time further ahead is of another clock
@@ -188,7 +191,7 @@ def _read_span(file_path: Path, entry: Entry, offset: int, end: int) -> tuple[li
 
 def read(file_path: Path, entry: Entry, offset: int = 0,
          size_bytes: int | None = None) -> Iterator[bytes]:
-    """Raises Changed instead of giving bytes of another version. A log may have grown."""
+    """Yields a file's bytes, or raises Changed if it is another version. A log may have grown."""
     end = offset + (entry.size_bytes if size_bytes is None else size_bytes)
     for at in range(offset, max(end, offset + 1), OPEN_BYTES):
         chunks, inode = _read_span(file_path, entry, at, min(end, at + OPEN_BYTES))
@@ -198,7 +201,7 @@ def read(file_path: Path, entry: Entry, offset: int = 0,
 
 
 def whole_json(root: Path, path: str) -> bytes | None:
-    """A version of a file that the program rewrites all the time. None: it is no JSON."""
+    """Returns a whole version of a file that the program keeps rewriting. None: it is no JSON."""
     for _ in range(_JSON_TRIES):
         try:
             with cached.access(), stale_as_gone():
@@ -218,7 +221,7 @@ def sha256_of(chunks: Iterable[bytes]) -> str:
 
 
 def begins_with(file_path: Path, pieces: Iterable[tuple[str, int]]) -> bool:
-    """Whether the file begins with these pieces, each given by its hash and its size."""
+    """Returns whether the file begins with these pieces, each given by its hash and its size."""
     offset = 0
     for sha256, size_bytes in pieces:
         try:

@@ -35,7 +35,7 @@ class Entry(NamedTuple):
 
     @property
     def stamp(self) -> tuple[object, ...]:
-        """Changes with the contents, but not by a rename or a new hard link."""
+        """Returns a value that changes with the contents, but not by a rename or a hard link."""
         if self.has_bytes:
             return self.size_bytes, self.mtime_ns, self.inode
         if self.kind == SOCKET:
@@ -75,7 +75,7 @@ def below(folder: str, name: str) -> str:
 
 
 def top_down(path: str) -> tuple[bool, str]:
-    """Sorts a folder before its contents."""
+    """Returns a key that sorts a folder before its contents."""
     return path != ROOT, path
 
 
@@ -84,7 +84,7 @@ def parent_of(path: str) -> str:
 
 
 def ancestors(path: str) -> Iterator[str]:
-    """The nearest first."""
+    """Yields the folders above a path, the nearest first."""
     while path != ROOT:
         path = parent_of(path)
         yield path
@@ -95,7 +95,7 @@ def present(listing: Listing) -> Listing:
 
 
 def saves(listing: Listing) -> Listing:
-    """The files from which the program may resume."""
+    """Returns the files from which the program may resume."""
     found = {path: entry for path, entry in listing.items()
              if entry.kind == FILE and entry.step and not names.is_description(path)}
     return {path: entry for path, entry in found.items() if not names.is_pulse(path)} or found
@@ -146,7 +146,7 @@ def decode_entry(path: object, row: object) -> Entry:
 
 
 def decode(rows: object) -> Listing:
-    """No path of the result leaves the folder, not even through one of its links."""
+    """Decodes a listing. None of its paths leaves the folder, not even through one of its links."""
     if not isinstance(rows, dict) or len(rows) > ENTRIES_MAX:
         raise Malformed(f"it is no table of at most {ENTRIES_MAX} files")
     listing = {path: decode_entry(path, row) for path, row in rows.items()}

@@ -11,7 +11,7 @@ GROUP, OTHERS = 0o070, 0o007
 
 @functools.cache
 def _umask() -> int:
-    """os.umask() would change it for a moment, while other threads create files."""
+    """Reads the umask. os.umask() would change it briefly, while other threads create files."""
     for line in Path("/proc/self/status").read_bytes().splitlines():
         if line.startswith(b"Umask:"):
             return int(line.split()[1], 8)

@@ -47,7 +47,7 @@ def is_ignored(name: str) -> bool:
 
 
 def is_local(path: str) -> bool:
-    """Such a file stays at its site, and Viaduct does not look at it."""
+    """Returns whether a file stays at its site, where Viaduct does not look at it."""
     return is_ignored(path.rpartition("/")[2]) or rules.any_matches(path, given().local)
 
 
@@ -66,7 +66,7 @@ def is_resumed(path: str) -> bool:
 
 
 def has_own_marker(path: str) -> bool:
-    """torch.distributed.checkpoint ends each of its saves with the file .metadata."""
+    """Returns whether a file is of torch.distributed.checkpoint, whose saves end with .metadata."""
     return path.endswith((".distcp", ".metadata", ".metadata.tmp"))
 
 
@@ -77,13 +77,13 @@ def is_given_state(path: str) -> bool:
 
 @functools.lru_cache(maxsize=1 << 14)
 def holds_state(path: str) -> bool:
-    """Such a file is no log, however it is written."""
+    """Returns whether a file holds state. It is then no log, however it is written."""
     return is_given_state(path) or (bool(_TENSORS.search(path) or _STATE.search(path))
                                     and not rules.any_matches(path, given().logs))
 
 
 def is_diagnostic(path: str) -> bool:
-    """A log that is only for people and their tools."""
+    """Returns whether a file is a log that is only for people and their tools."""
     return bool(_DIAGNOSTIC.search(path)) and not is_given_state(path)
 
 
@@ -94,25 +94,25 @@ def is_log(path: str) -> bool:
 
 
 def keeps_lines(path: str) -> bool:
-    """Such a log does not return to its save at a restart, because no training reads it."""
+    """Returns whether a log keeps its later lines at a restart, because no training reads it."""
     return bool(_OF_TOOLS.search(path)) or rules.any_matches(path, given().logs)
 
 
 def is_rewritten(path: str) -> bool:
-    """Whether such a log is a document or a database, which changes in any place."""
+    """Returns whether a log is a document or a database, which changes in any place."""
     return bool(_REWRITTEN.search(path))
 
 
 @functools.lru_cache(maxsize=1 << 14)
 def is_description(path: str) -> bool:
-    """Settings, results and pictures: no program resumes from these alone."""
+    """Returns whether a file has settings, results or pictures, which alone allow no resume."""
     return bool(_DESCRIPTION.search(path) or _REPORT.search(path)) and not (
         _STATE.search(path) or is_given_state(path))
 
 
 @functools.lru_cache(maxsize=1 << 14)
 def is_pulse(path: str) -> bool:
-    """Programs rewrite such a file between their saves."""
+    """Returns whether a file is of a kind that programs rewrite between their saves."""
     return bool(_PULSE.search(path)) and not holds_state(path)
 
 
@@ -121,7 +121,7 @@ def is_source(path: str) -> bool:
 
 
 def may_differ(path: str) -> bool:
-    """Each node's first rank may write it, with its own host name or times."""
+    """Returns whether each node's first rank may write a file, with its own host name or times."""
     return is_description(path) or is_pulse(path) or (
         path.endswith("trainer_state.json") and not rules.any_matches(path, given().state))
 

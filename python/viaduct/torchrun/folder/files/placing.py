@@ -23,7 +23,7 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def _rename(source: Path, target: Path, how: int) -> bool:
-    """False: the file system cannot rename in that way, as NFS cannot."""
+    """Renames with renameat2()'s flags. False: the file system lacks them, as NFS does."""
     if not _libc.renameat2(_HERE, os.fsencode(source), _HERE, os.fsencode(target), how):
         return True
     if (code := ctypes.get_errno()) in (errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP):
@@ -73,7 +73,7 @@ def set_time(path: Path, mtime_ns: int) -> None:
 
 
 def _is_closed(root: Path) -> bool:
-    """Whether a file from beside the folder cannot be renamed into it."""
+    """Returns whether a file from beside the folder cannot be renamed into it."""
     if not root.exists():
         return False
     try:    # the kernel compares the mounts before it looks for the file
@@ -85,7 +85,7 @@ def _is_closed(root: Path) -> bool:
 
 
 def _can_rename(source: Path, target: Path) -> bool:
-    """Tries it with a folder, because quotas can divide one file system."""
+    """Tries a folder's rename from one place to the other, as quotas can divide a file system."""
     name = f"{OURS}probe-{secrets.token_hex(8)}"
     try:
         (source / name).mkdir(parents=True)
@@ -135,7 +135,7 @@ class Scratch:
         self.clear()
 
     def clear(self) -> None:
-        """Also removes what an earlier start has left, when fewer folders existed."""
+        """Removes the folder, also where an earlier start left it when fewer folders existed."""
         for home in self._home, self._root, *self._root.parents:
             shutil.rmtree(home / self._name, ignore_errors=True)
 
@@ -165,7 +165,7 @@ class Incoming:
         write(self._folder / sha256, chunks)
 
     def place(self, listing: Listing) -> None:
-        """Equal files do not become hard links, because the program may overwrite one in place."""
+        """Places the files. It links no equal ones, as the program may overwrite one in place."""
         uses = collections.Counter(entry.content for entry in listing.values() if entry.has_bytes)
         if self._makes_root and self._root.exists():        # add() did not know its mode
             with contextlib.suppress(PermissionError):
@@ -193,7 +193,7 @@ class Aside:
     """Takes what must leave the folder: beside it, so that the program does not find it."""
 
     def __init__(self, root: Path, check: Callable[[], None] = lambda: None) -> None:
-        """check: is called before the first move, and may refuse it."""
+        """Chooses a folder. check: is called before the first move, and may refuse it."""
         self._root, self._check = root, check
         home = root / f"{OURS}set-aside" if _is_closed(root) else Path(f"{root}.set-aside")
         self.folder = home / f"{time.strftime('%Y%m%d-%H%M%S')}-{secrets.token_hex(3)}"

@@ -23,13 +23,13 @@ class Rules(NamedTuple):
 
 
 def of_spec(spec: Any, resumed: str = "") -> Rules:
-    """spec: what jobs/launch/torchrun.c has put under "torchrun"."""
+    """Returns the rules of a spec, which is what jobs/launch/torchrun.c puts under "torchrun"."""
     return Rules(spec.get("logs", ()), spec.get("state", ()), spec.get("local", ()),
                  spec.get("marker", ""), resumed, spec.get("missing_ok", False))
 
 
 def decode(row: object) -> Rules:
-    """Takes another site's rules. Raises ValueError."""
+    """Decodes another site's rules. Raises ValueError."""
     if not (isinstance(row, list) and list(map(type, row)) == [list, list, list, str, str, bool]
             and all(isinstance(each, str) for patterns in row[:3] for each in patterns)):
         raise ValueError("a site's rules for checkpoint.folder are damaged")

@@ -167,7 +167,7 @@ class Blobs:
 
 class Copy(Blobs):
     def __init__(self, folder: Path | str, known: Mapping[str, Index] | None = None) -> None:
-        """known: the parts of its index, if the caller has just written them."""
+        """Opens a copy. known: the parts of its index, if the caller has just written them."""
         super().__init__(Path(folder))
         script = hdf5.script_of(folder)
         if script.get("folder") not in (1, PLAIN_VERSION, VERSION):

@@ -172,7 +172,7 @@ class Arrivals:
                     str(arrival.made or ""))
 
     def wait_for(self, arrival: Arrival, even_if_lost: bool = True) -> None:
-        """even_if_lost: if its writer has overwritten it too early, wait for the next version."""
+        """Waits for a file. even_if_lost: if it was overwritten too early, for its next version."""
         supply, key, since_s = self._supply, arrival.entry.key, time.monotonic()
         origin, inode = self._origin(arrival), arrival.inode
 

@@ -24,7 +24,7 @@ def strangers_of(site: str) -> set[str]:
 
 
 class Authors:
-    """The keeper calls it under its lock."""
+    """Tracks which files are the program's. The keeper calls it under its lock."""
 
     def __init__(self, parts: Parts, nodes: Nodes) -> None:
         self._journal, self._wires, self._mirror = parts.journal, parts.supply.wires, parts.mirror

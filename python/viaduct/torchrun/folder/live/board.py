@@ -43,7 +43,7 @@ def map_words(folder: str) -> memoryview:
 
 
 class Board:
-    """A program's end. Any thread may call it."""
+    """A program's access to the node's words and requests. Any thread may call it."""
 
     def __init__(self, folder: str, site_count: int) -> None:
         self._folder, self._site_count = os.open(folder, os.O_PATH), site_count
@@ -67,7 +67,7 @@ class Board:
         return descriptors
 
     def is_stale(self) -> bool:
-        """Whether this node may have made a change that the words do not include."""
+        """Returns whether this node may have made a change that the words do not include."""
         unread = select.poll()
         for each in self._events:
             unread.register(each, select.POLLIN)

@@ -40,7 +40,7 @@ class Disputes:
                     self._parts.conflicts[path] = ways.LOCKED
 
     def at_call(self) -> None:
-        """The program may read these files now, so their verdict counts even if they change."""
+        """Judges the paths. The program may read them now, so a verdict counts after a change."""
         paths, self._paths = self._paths, set()
         for path in sorted(paths):
             if len(versions := self._parts.replica.ledger.claims.get(path, {})) > 1:

@@ -18,7 +18,7 @@ REPEAT_S = 10.0     # a coordinator may die between a notice and the stop that f
 
 
 class Doubts:
-    """A doubt follows its file through renames, and ends when the program replaces that file.
+    """Tracks doubtful files through renames, until the program replaces them.
 
     A log of the copy can mislead only a resume, so its doubt ends with the first step.
     """
@@ -74,7 +74,7 @@ class Doubts:
         self._link.notice(NOTICE, self._parts.journal.start.step, text)
 
     def read(self, inode: int) -> None:
-        """Serves any open for reading except mode "a+", with which many programs only log."""
+        """Checks and notes any open for reading except "a+", with which many programs only log."""
         self.check(inode)
         for path in self._parts.mirror.names(inode):
             if (restored_bytes := self._late.get(path)) is not None:

@@ -44,7 +44,7 @@ RETRIES = 3
 class Keeper:
     def __init__(self, journal: Journal, supply: Supply, replica: Replica, nodes: Nodes,
                  link: Link, steps: Callable[[], int]) -> None:
-        """steps: gives the step of this parent's program."""
+        """Starts the keeper's threads. steps: gives the step of this parent's program."""
         self._journal, self._wires, self._catalog = journal, supply.wires, supply.catalog
         self._replica, self._nodes, self._link, self._steps = replica, nodes, link, steps
         base = {path: versions[0] for path, versions in replica.ledger.claims.items()}
@@ -222,7 +222,7 @@ class Keeper:
                 "more watches. Raise fs.inotify.max_user_watches and max_user_instances"))
 
     def _note_logs(self, moment: int, opened: Listing) -> None:
-        """opened: files that may have more than the other sites have got."""
+        """Notes changed logs in the timeline. opened: files that may be ahead of other sites."""
         def goes_back(path: str) -> bool:
             return self.parts.roles.is_log(path) and not names.keeps_lines(path)
 
@@ -408,7 +408,7 @@ class Keeper:
 
     # ---- for the copies ----
     def is_settled(self) -> bool:
-        """Whether no verdict is due on a file that the program may have read."""
+        """Returns whether no verdict is due on a file that the program may have read."""
         with self._lock:
             self._disputes.judge()
             return not self._disputes.open

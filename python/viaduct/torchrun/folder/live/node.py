@@ -32,8 +32,9 @@ FULL_BYTES = 1 << 20
 class Node:
     def __init__(self, root: Path, folder: str, wires: Wires, keeper: int,
                  written: Callable[[], Iterable[str]]) -> None:
-        """folder: the value of board.VARIABLE. keeper: the rank whose parent keeps the disk.
+        """Creates the node's board and socket, and starts to watch the folder.
 
+        folder: the value of board.VARIABLE. keeper: the rank whose parent keeps the disk.
         written: gives the paths that the node's ranks have written since its last call.
         """
         self._root, self._wires, self._keeper = root, wires, keeper
@@ -110,7 +111,7 @@ class Node:
         self._wires.send([keeper], TO_KEEPER, "hints", hints, self._changes.is_blind, moment)
 
     def _tell_written(self, keeper: int) -> None:
-        """On a full disk, the preloaded library loses its records."""
+        """Sends the keeper the written paths, and whether a full disk may have lost records."""
         usage = os.fstatvfs(self._appends.fileno())
         is_full = usage.f_bavail * usage.f_frsize < FULL_BYTES
         self._wires.send([keeper], TO_KEEPER, "written", list(set(self._written())), is_full)

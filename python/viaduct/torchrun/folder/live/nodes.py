@@ -16,7 +16,7 @@ from .node import TO_KEEPER, TO_NODE, Node
 
 class Nodes:
     def __init__(self, wires: Wires, ranks: Sequence[int], own: Node) -> None:
-        """ranks: those whose parents watch a node."""
+        """Begins without reports. ranks: those whose parents watch a node."""
         self._wires, self.ranks, self.own = wires, ranks, own
         self._reported, self._showing = threading.Condition(), threading.Lock()
         self._reports: dict[int, tuple[Hints, bool, int]] = {}
@@ -28,7 +28,7 @@ class Nodes:
         self.moment = 0     # of the last hints; see timeline.py
 
     def serve(self, handlers: Mapping[str, Callable[..., str | None]]) -> None:
-        """Each request gets a thread of its own."""
+        """Serves the requests of the nodes, each in a thread of its own."""
         def answer(node: int, ticket: int, name: str, numbers: list[int]) -> None:
             text = handlers[name](*numbers) if name in handlers else "-"
             self._wires.send([node], TO_NODE, "answer", ticket, text or "")

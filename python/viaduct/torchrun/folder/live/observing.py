@@ -175,7 +175,7 @@ class Look:
         return self._is_alone or self._lines_bytes + size_bytes <= LINES_BYTES
 
     def _is_unread(self, path: str) -> bool:
-        """No site needs the lines of such a log, and a copy reads them from the disk."""
+        """Returns whether no site needs a log's lines. A copy reads them from the disk."""
         return self._is_alone and names.keeps_lines(path)
 
     def _has_grown(self, path: str, now: Entry, old: Shown, flags: int) -> bool:

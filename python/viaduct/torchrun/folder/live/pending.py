@@ -35,7 +35,7 @@ class Change(NamedTuple):
 
 
 class Pending:
-    """Only write() may be called without the keeper's lock."""
+    """Holds the changes that wait. Only write() may be called without the keeper's lock."""
 
     def __init__(self, parts: Parts) -> None:
         self._parts, self._catalog, self._mirror = parts, parts.supply.catalog, parts.mirror
@@ -45,26 +45,29 @@ class Pending:
         parts.journal.folder.with_name(FILE).unlink(missing_ok=True)
 
     def _has_placeholders(self) -> bool:
-        """Those of old saves do not count, which a returning site fetches last."""
+        """Returns whether placeholders wait, except of old saves, which a site fetches last."""
         return any(each.entry.key not in self._catalog.deferred
                    and not self._catalog.is_lost(each.entry.key)
                    for each in self._parts.arrivals.needed())
 
     def may_hold(self, batch: Batch) -> bool:
-        """The library reports looks only into a folder that exists, so that never waits."""
+        """Returns whether a batch may wait.
+
+        The folder itself never waits, because the library reports looks only into one that exists.
+        """
         root = next((put.entry for put in batch.puts if put.path == ROOT),
                     self._mirror.get(ROOT).found)
         return root.kind == DIR and not self._parts.needs_whole_files and not any(
             self._waits(put) and self._meets_program(put) for put in batch.puts)
 
     def _meets_program(self, put: Put) -> bool:
-        """The program has no need to look for a file that it has open, or has just written."""
+        """Returns whether the program has a file open or just wrote it, so need not look for it."""
         versions = self._parts.replica.ledger.claims.get(put.path, {})
         is_open = put.path in self._parts.held or bool(self._parts.opened & {put.path, put.source})
         return is_open or (put.entry.has_bytes and bool(versions.keys() - put.replaces))
 
     def _waits(self, put: Put) -> bool:
-        """A log keeps its pace, unless it moves, or lies in a folder that has to wait."""
+        """Returns whether a change waits. A log's does only if it moves, or its folder waits."""
         parent = entries.parent_of(put.path)
         return put.path != ROOT and (
             put.is_state or put.path in self.changes or parent in self.changes

@@ -17,7 +17,7 @@ def _is_state(path: str) -> bool:
 
 class Roles:
     def __init__(self, journal: Journal, saved: Iterable[str]) -> None:
-        """saved: the files of the saves from before this start."""
+        """Begins with the journal's logs. saved: the files of the saves from before this start."""
         self._journal, self._has_state = journal, any(map(_is_state, saved))
         self.logs = journal.logs()
         self.changed: set[str] = set()      # files that are no logs, since the last step

@@ -65,7 +65,7 @@ class Timeline:
                 Change(moment, entries.decode_entry(path, entry), *rest))
 
     def note(self, moment: int, changed: Iterable[tuple[str, Shown, Shown]]) -> None:
-        """changed: logs, as they were shown before, and as they are now."""
+        """Records the changes of logs. changed: each as it was shown before, and as it is now."""
         rows = []
         for path, before, now in changed:
             entry = now.entry._replace(kind=LOG) if now.entry.has_bytes else ABSENT
@@ -121,7 +121,7 @@ class Timeline:
         return logs
 
     def _add(self, logs: Logs, path: str, changes: Sequence[Change], cut: int) -> bool:
-        """False: the program has overwritten that version."""
+        """Adds a log as it was at the cut. False: the program has overwritten that version."""
         last, file = changes[-1], self._journal.root / path
         if not last.has_grown and (not last.fingerprint or self._catalog.has(last.entry.key)):
             logs.known.update({path: last.entry} if last.entry.has_bytes else {})

@@ -25,7 +25,7 @@ def _names_in(folder: str) -> list[str]:
 
 
 def is_writer(descriptor: str, file_path: str, mode: int = stat.S_IWUSR) -> bool:
-    """Whether that descriptor in /proc has the file open for writing, or in another mode.
+    """Returns whether that descriptor in /proc has the file open for writing, or in `mode`.
 
     A container may have mounted the folder at a second path.
     """
@@ -38,7 +38,7 @@ def is_writer(descriptor: str, file_path: str, mode: int = stat.S_IWUSR) -> bool
 
 @cached.access()
 def _may_be_open(file_path: str, lease: int) -> bool:
-    """The kernel grants a lease only if nobody is in its way. Most network disks grant none."""
+    """Returns whether a file may be open, as a refused lease shows. Most network disks refuse."""
     try:
         if not stat.S_ISREG(os.lstat(file_path).st_mode):
             return False

@@ -58,10 +58,10 @@ def _lineage(pid: int) -> Iterator[int]:
 
 
 class Background:
-    """Lives in the process that trains. Any thread may call it."""
+    """Follows the jobs of a rank, in the process that trains. Any thread may call it."""
 
     def __init__(self, journal: Journal, rank: int, folder: str) -> None:
-        """folder: that of the rank's parent."""
+        """Begins without jobs. folder: that of the rank's parent."""
         self._journal, self._rank, self._folder = journal, rank, folder
         self._lock, self._logs = locks.lock(), journal.logs()
         self._reader: writes.Reader | None = None
@@ -82,7 +82,7 @@ class Background:
 
     # ---- for jobs.py ----
     def begin(self, name: str, is_task: bool = False) -> Job:
-        """A job that another job has begun is a part of that save, once it writes."""
+        """Returns a new job. One begun by another job is a part of that save, once it writes."""
         with self._lock:
             if outer := self._jobs.get(threading.get_native_id()):
                 return Job(outer.save)
@@ -156,7 +156,7 @@ class Background:
             self._notes = []
 
     def _job_of(self, write: writes.Write) -> Job | None:
-        """None: the writer is the thread that trains, or has already ended."""
+        """Returns a write's job. None: the writer is the thread that trains, or has ended."""
         if write.thread == os.getpid() or write.thread in self._trainers:
             return None
         numbers = [write.thread]
@@ -220,7 +220,7 @@ class Background:
             self._flush()
 
     def begin_step(self, step: int, moment: int) -> None:
-        """Comes before the look at the folder, so that look has all files of the ended jobs."""
+        """Updates the jobs before a step's look, so that look has all files of the ended ones."""
         with self._lock:
             self._trainers.add(threading.get_native_id())
             self._jobs.pop(threading.get_native_id(), None)

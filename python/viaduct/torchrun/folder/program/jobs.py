@@ -26,7 +26,7 @@ def _name_of_target(runner: Any) -> str:
 
 
 def _exit_code(pid: int, reaped: Callable[[], int | None]) -> int | None:
-    """Leaves the child to the program's own wait. None: it runs."""
+    """Returns a child's exit code, but leaves it to the program's own wait. None: it runs."""
     try:
         found = os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
         return found.si_status if found else None
@@ -37,7 +37,7 @@ def _exit_code(pid: int, reaped: Callable[[], int | None]) -> int | None:
 
 
 def install(background: Callable[[], Background | None]) -> None:
-    """background: gives nothing in a fork of the process that trains."""
+    """Patches the calls that begin a job. background: gives nothing in a fork of the rank."""
     def start_thread(original: Callable[..., None], thread: Any) -> None:
         if not (own := background()) or thread.ident or thread.name.startswith("viaduct"):
             return original(thread)

@@ -49,12 +49,12 @@ def _paths_in(error: BaseException | None) -> list[str]:
 
 
 def named_paths(error: BaseException | None) -> list[str]:
-    """That the exception, or one of its causes, says are missing."""
+    """Returns the paths that the exception, or one of its causes, says are missing."""
     return [path for path in _paths_in(error) if not os.path.exists(path)][:PATHS_MAX]
 
 
 def install() -> None:
-    """In the program."""
+    """Installs the program's exception hook, which names a file that only another site has."""
     earlier = sys.excepthook
 
     def explain(kind: type[BaseException], error: BaseException,
@@ -70,19 +70,19 @@ def install() -> None:
 
 
 def _below(path: str, folder: str) -> str:
-    """The rest of a path inside that folder, or nothing."""
+    """Returns the rest of a path inside that folder, or nothing."""
     real = os.path.realpath(path)
     return real[len(folder) + 1:] or "." if folder and f"{real}/".startswith(f"{folder}/") else ""
 
 
 def _script_folder() -> str:
-    """In a parent, whose arguments are the program's command."""
+    """Returns the script's folder. It runs in a parent, whose arguments are the program's."""
     return next((os.path.dirname(os.path.abspath(word)) for word in sys.argv[1:]
                  if word.endswith(".py")), os.getcwd())
 
 
 def _in_copy(path: str) -> str:
-    """A joined site runs a copy of the script. Returns the path from there, if it lies near it."""
+    """Returns a path relative to a joined site's copy of the script, if it lies near that copy."""
     run, script = os.path.realpath(os.environ.get("VIADUCT_RUN", "/")), _script_folder()
     return os.path.relpath(path, script) if _below(script, run) and _below(path, run) else ""
 
@@ -97,7 +97,7 @@ def answer(question: bytes | bytearray) -> tuple[bytes, bytes]:
 
 
 def serve(mail: Mail) -> None:
-    """In each site's first parent, until the start ends."""
+    """Answers other sites' questions for paths, in a site's first parent, until the start ends."""
     with contextlib.suppress(WorldLost):
         while True:
             if message := mail.take(ANYONE, KEY, 60):
@@ -106,7 +106,7 @@ def serve(mail: Mail) -> None:
 
 
 def _find(place: Place, mail: Mail | None, paths: list[str]) -> tuple[str, str] | None:
-    """The first of these paths that another site has, and the name of that site."""
+    """Returns the first of these paths that another site has, and the name of that site."""
     others = {place.ranks_of(i)[0]: site.name for i, site in enumerate(place.sites)
               if i != place.site}
     if not (mail and others and paths):

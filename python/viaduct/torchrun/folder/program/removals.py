@@ -43,7 +43,7 @@ def _remove(original: Call, path: Any, *more: Any, **keywords: Any) -> None:
 
 
 def _rename(result: Call, original: Call, *arguments: Any, **keywords: Any) -> Any:
-    """result: gives the value of the call from its target."""
+    """Renames, unless another node has done so. result: gives the call's value from its target."""
     try:
         return original(*arguments, **keywords)
     except FileNotFoundError as error:

@@ -35,7 +35,7 @@ class Rests:
         self._noted: tuple[int, int] | None = None
 
     def begin_step(self, moment: int, saves: int) -> None:
-        """saves: the board's word before this step."""
+        """Notes that a step begins. saves: the board's word before this step."""
         self._step = moment, saves, threading.get_ident()
 
     def suspend(self) -> None:

@@ -37,7 +37,7 @@ def decode(record: bytes) -> Write | None:
 
 
 def note(folder: str, path: str) -> None:
-    """Does what the library does. folder: that of the rank's parent."""
+    """Records a write, as the preloaded library does. folder: that of the rank's parent."""
     with contextlib.suppress(OSError):
         descriptor = os.open(Path(folder, FILE), os.O_WRONLY | os.O_APPEND)
         try:
@@ -51,7 +51,7 @@ class Reader:
     """Reads the records since its last call. While there are none, that costs one system call."""
 
     def __init__(self, folder: str, is_owner: bool = True) -> None:
-        """is_owner: it replaces a long file. Any other reader follows that."""
+        """Opens the records. is_owner: it replaces a long file. Any other reader follows that."""
         self._path, self._is_owner = Path(folder, FILE), is_owner
         self._files = [os.open(self._path, os.O_RDONLY | os.O_CREAT, 0o600)]
         self._rest, self._read_bytes = b"", 0
@@ -75,7 +75,7 @@ class Reader:
         return list(filter(None, map(decode, records)))
 
     def _renew(self) -> None:
-        """The old file stays open until the next time, because a writer may just have opened it."""
+        """Replaces the file. The old one is read until next time, as a writer may have it open."""
         with contextlib.suppress(OSError):
             (made := self._path.with_suffix(".new")).touch(0o600)
             made.write_bytes(self._heading())

@@ -21,7 +21,7 @@ def _files(target: Path) -> Iterator[Path]:
 
 
 def saved_outside(root: Path, listing: Listing, since_ns: int) -> str:
-    """The path of one such file that was written since then; else empty."""
+    """Returns the path of a file of state behind such a link, written since then, or nothing."""
     for path in sorted(path for path, entry in listing.items() if entry.kind == LINK):
         if Path(os.path.realpath(root / path)).is_relative_to(root):
             continue

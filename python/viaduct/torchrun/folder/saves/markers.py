@@ -11,7 +11,10 @@ from ..files.union import Claims
 
 
 def _without_metadata(listing: Listing) -> str:
-    """torch.distributed.checkpoint, which may save in other processes, writes .metadata last."""
+    """Names a folder of the newest distributed checkpoint that lacks .metadata, or nothing.
+
+    torch.distributed.checkpoint, which may save in other processes, writes that file last.
+    """
     saves = entries.saves(listing)
     step = max((entry.step for entry in saves.values()), default=0)
     finished = {entries.parent_of(path) for path in listing if path.endswith(".metadata")}
@@ -50,7 +53,10 @@ def by_save(claims: Claims, steps: Sequence[int], jobs: Mapping[str, Sequence[in
         return steps[index] if step and index < len(steps) else step
 
     def began(path: str, step: int) -> int:
-        """A job may have renamed a folder above the file. The keeper sees a write a step late."""
+        """Returns the first step of the job that has written a file, or 0.
+
+        A job may have renamed a folder above the file. The keeper sees a write a step late.
+        """
         above = (path, *entries.ancestors(path)) if jobs else ()
         first, end = next((jobs[each] for each in above if each in jobs), (0, 0))
         return first if first <= step <= end + 1 else 0

@@ -59,7 +59,7 @@ class Patterns:
         self._newest_ns = 0
 
     def add(self, copy: Listing, doubtful: Collection[str]) -> None:
-        """Takes the newest save of a copy."""
+        """Remembers the files of a copy's newest save."""
         step = max((entry.step for entry in entries.saves(copy).values()), default=0)
         save = {path: entry for path, entry in _saved(copy).items() if entry.step == step}
         if step and save.keys().isdisjoint(doubtful):
@@ -67,7 +67,7 @@ class Patterns:
             self._newest_ns = max(entry.mtime_ns for entry in save.values())
 
     def has(self, save: Listing) -> bool:
-        """A rotation gives an old save the name of a new one, so a file must be newer."""
+        """Returns whether a save is like a whole one, and newer, as a rotation renames old ones."""
         names, sizes = _shape(save)
         return (names in self._sizes and len({entry.step for entry in save.values()}) == 1
                 and max(entry.mtime_ns for entry in save.values()) > self._newest_ns

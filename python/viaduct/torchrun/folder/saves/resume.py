@@ -41,7 +41,7 @@ def pattern_in(arguments: Sequence[str], root: Path) -> str:
 
 
 def expand(arguments: Sequence[str], root: Path, listing: Listing) -> list[str]:
-    """A path into the folder with `*`, alone or after `=`, becomes the match saved last.
+    """Replaces a path into the folder with `*`, alone or after `=`, by the match saved last.
 
     In braces, it becomes the last number in that match.
     """
@@ -66,7 +66,7 @@ def _expand(argument: str, root: Path, listing: Listing) -> str:
 
 
 def matches(name: str, pattern: str) -> bool:
-    """As in a shell, `*` leaves out hidden files. They are drafts, as of Lightning's Tuner."""
+    """Matches a name as a shell does: `*` skips hidden files, such as Lightning's Tuner drafts."""
     return fnmatch.fnmatchcase(name, pattern) and name.startswith(".") == pattern.startswith(".")
 
 
@@ -80,8 +80,8 @@ def _age(files: Sequence[Entry]) -> tuple[int, int]:
 
 
 def _newest_match(pattern: str, listing: Listing) -> Save | None:
-    """Compares the matches by the files that all of them have, so that an addition to an old save
-    does not make it the newest."""
+    """Returns the newest match by the files that all of them have, so that an addition to an old
+    save does not make it the newest."""
     wanted, found = pattern.split("/"), dict[str, Listing]()
     for path, entry in listing.items():
         parts = path.split("/")

@@ -51,7 +51,7 @@ class Savers:
     """Collects the notes of all ranks."""
 
     def __init__(self, functions: Iterable[int] = ()) -> None:
-        """functions: those that have saved in earlier starts."""
+        """Begins without notes. functions: those that have saved in earlier starts."""
         self.functions = dict.fromkeys(functions)
         self._saves: dict[tuple[int, int], dict[int, Note]] = {}    # each rank's last note
         self._doubted: set[tuple[int, int]] = set()     # at any time
@@ -60,7 +60,7 @@ class Savers:
         self._running: list[Sequence[int]] = []
 
     def add(self, sites: Iterable[Sequence[Any]]) -> None:
-        """Takes each site's new notes, and the function and the beginning of its awaited jobs."""
+        """Adds each site's new notes, and the function and the beginning of its awaited jobs."""
         self._running = []
         for rows, running in sites:
             self._running += running
@@ -104,7 +104,7 @@ class Savers:
                 if function in self.functions and 0 <= began < cut}
 
     def _last_write(self, path: str, cut: int) -> Note | None:
-        """None: the thread that trains has written that file."""
+        """Returns a job's last write of a file at a cut. None: the thread that trains wrote it."""
         last = max((note for note in reversed(self.writers.get(path, ()))
                     if note.began < cut >= note.moment), key=lambda note: note.moment, default=None)
         return last if last and last.function else None

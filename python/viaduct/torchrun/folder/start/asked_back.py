@@ -46,7 +46,7 @@ def request(sites: Sites, generation: int) -> tuple[int, str]:
 
 
 def _copy_at(path: Path) -> Copy:
-    """path: of a copy, or of a site or run, which gives its newest copy. Raises ViaductError."""
+    """Opens the copy at a path, or the newest of a site or run there. Raises ViaductError."""
     labels = {each: label for each in sorted(path.glob("ckpt/*/step-*"))
               if (label := label_of(each))}
     newest = max(labels, key=lambda each: restoring.key_of(labels[each]), default=path)
@@ -77,7 +77,7 @@ def take_origin(shelf: Shelf, sites: Sites) -> None:
 
 def _own_copy(shelf: Shelf, root: Path, save: str, draft: Path,
               must_be_whole: bool) -> tuple[Copy, str]:
-    """Also names the files that its other saves lack. Raises ViaductError without that save."""
+    """Returns a copy of that save, and the files that other saves lack. Raises ViaductError."""
     labels = restoring.labels_in(shelf.directory.folder)
     for path in (each for each, label in labels.items() if str(label["step"]) == save):
         with contextlib.suppress(ViaductError):     # only this copy has the state of local steps
@@ -95,7 +95,7 @@ def _own_copy(shelf: Shelf, root: Path, save: str, draft: Path,
 
 
 def go_back(shelf: Shelf, sites: Sites, link: Link, root: Path, save: str) -> None:
-    """All sites call it. The first one that has the save gives it to the others.
+    """Gives all sites that save, from the first one that has it. All sites call it.
 
     A site whose other saves lack files comes last, because all folders become like its own.
     """
@@ -126,7 +126,7 @@ def go_back(shelf: Shelf, sites: Sites, link: Link, root: Path, save: str) -> No
 
 
 def set_abandoned_aside(shelf: Shelf, back: Sequence[int], asked_after: int) -> None:
-    """Does for this site's later copies what run/resume/origin_back.c does at the coordinator.
+    """Sets aside this site's later copies, as run/resume/origin_back.c does at the coordinator.
 
     back: of restoring.went_back(). asked_after: of request().
     """

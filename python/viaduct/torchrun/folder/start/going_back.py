@@ -129,7 +129,7 @@ def _doubts(copy: Copy) -> set[str]:
 
 
 def _by_step(copies: list[Copy], step: int) -> Found:
-    """Only a copy knows which files make the save of a step."""
+    """Finds the save of a step in the copies, because only they know which files make it."""
     steps = set()
     for copy in copies:
         steps |= {entry.step for entry in entries.saves(copy.entries).values()}
@@ -144,7 +144,7 @@ def _by_step(copies: list[Copy], step: int) -> Found:
 
 
 def find(run: Path, root: Path, given: str) -> Found:
-    """given: a step, or a path."""
+    """Finds the save that `given` names by its step or its path. Raises ViaductError."""
     copies, full = _copies(run), Path(os.path.realpath(given))
     if given.isdecimal():
         return _by_step(copies, int(given))

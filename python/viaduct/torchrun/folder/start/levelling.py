@@ -23,7 +23,7 @@ _NO_SITE = 15       # in the inodes of the files that a start finds
 
 
 def has_all_lines(longer: Iterable[bytes], shorter: Iterable[bytes], size_bytes: int) -> bool:
-    """Whether one site's log has all lines of another's, in whatever order."""
+    """Returns whether one site's log has all lines of another's, in whatever order."""
     if size_bytes > COMPARED_BYTES_MAX:
         return False
     whole, own = b"".join(longer), b"".join(shorter)

@@ -42,7 +42,7 @@ def boot() -> list[str]:
 
 
 def _probe_stem(root: Path) -> tuple[Path, str]:
-    """A folder in which to leave a probe, and how its name begins. root may not exist yet."""
+    """Returns a folder for a probe, and how the probe's name begins. root may not exist yet."""
     cached.refresh(root)    # or the nodes would choose different folders
     folder = disk.nearest_existing(root)
     return folder, f"{names.OURS}probe-{entries.hash_of(str(root.relative_to(folder)))}-"
@@ -79,7 +79,7 @@ def check_nodes(root: Path, place: Place, mail: Mail) -> bool:
 
 
 def find_disks(root: Path, sites: Sites, start: int) -> list[int]:
-    """For each site, the first that sees the same folder."""
+    """Returns for each site the first one that sees the same folder."""
     if len(sites.names) == 1:
         return [0]
     folder, stem = _probe_stem(root)
@@ -95,7 +95,7 @@ def find_disks(root: Path, sites: Sites, start: int) -> list[int]:
 
 
 def went_back(sites: Sites, generation: int) -> list[int]:
-    """The last generation before `--resume --from`, and the key of its checkpoint."""
+    """Returns the last generation before `--resume --from`, and the key of its checkpoint."""
     path = Path(os.environ["VIADUCT_RUN"], "state", "went-back")
     cached.refresh(path.parent)
     numbers = list(map(int, path.read_text().split())) if path.exists() else [0]
@@ -136,13 +136,13 @@ def choose(shelf: Shelf, sites: Sites, link: Link, back: list[int]) -> None:
 
 
 def _has_saved(site: str) -> bool:
-    """Whether the run may have a copy. A new run does not wait for a silent store."""
+    """Returns whether the run may have a copy. A new run does not wait for a silent store."""
     heard = Path(os.environ["VIADUCT_RUN"], "state", f"saved-{site}")
     return Journal.has_begun(home_of(site)) or (heard.exists() and heard.read_text().strip() != "0")
 
 
 def _damage_of(path: Path | None) -> str:
-    """A damaged copy gets another name, or pruning would count it."""
+    """Returns a copy's damage, if any. It then renames the copy, or pruning would count it."""
     if path:
         try:
             hdf5.verify(path)
@@ -153,7 +153,7 @@ def _damage_of(path: Path | None) -> str:
 
 
 def _take_origin(shelf: Shelf, sites: Sites) -> None:
-    """The copy of another run, which `viaduct run --from` has left in the run directory."""
+    """Gives all sites the copy that `viaduct run --from` has left in the run directory."""
     path = Path(os.environ["VIADUCT_RUN"], "from")
     held = Copy(path) if (path / hdf5.MANIFEST).exists() else None
     if label := next(filter(None, sites.share(held and held.label)), None):

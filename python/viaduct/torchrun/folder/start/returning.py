@@ -29,7 +29,7 @@ class Pause:
     """Shows the transfer for which all sites wait, and estimates its length."""
 
     def __init__(self, shelf: Shelf, link: Link, digests: Collection[str], rest: str) -> None:
-        """rest: what the notice says of the older saves."""
+        """Starts the clock. rest: what the notice says of the older saves."""
         self._shelf, self._link, self._digests, self._rest = shelf, link, digests, rest
         self._began_s = self._shown_s = time.monotonic()
         self._ramped: tuple[float, int] | None = None

@@ -19,7 +19,7 @@ from .restoring import boot
 
 
 def _history(journals: list[list[Any]]) -> History:
-    """Each site's journal has a ledger, and the own batches that have followed it."""
+    """Joins the sites' journals. Each has a ledger, and the own batches that have followed it."""
     history = History(Ledger.load(max((rows[0] for rows in journals),
                                       key=lambda dump: sum(dump[0]))))
     for rows in journals:
@@ -53,7 +53,7 @@ def _logs(shelf: Shelf, earlier: Journal, cut: int, claims: Claims, found: Listi
 
 
 def salvage(shelf: Shelf, earlier: Journal | None, logs: set[str]) -> None:
-    """Does so if all sites of that start still have their files. Collective."""
+    """Copies the last start's uncopied save, if all its sites still have the files. Collective."""
     supply, label = shelf.gatherer.supply, shelf.newest.label if shelf.newest else {}
     sites, (number, copied), offer = supply.sites, label.get("cut", (0, 0)), None
     if earlier and earlier.start.sites == sites.names and (earlier.folder / BATCHES).exists() and (

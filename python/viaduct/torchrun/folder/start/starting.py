@@ -141,7 +141,7 @@ class Starter:
                     "older saves then lack files, perhaps also the best model")
 
     def _tell_newer(self, owed: resume.Save | None) -> None:
-        """owed: the save of which this site had no whole copy, when its last start ended."""
+        """Tells of a newer save that is set aside. owed: this site had no whole copy of it."""
         shelf = self._shelf
         if owed and owed.step > shelf.step and os.path.lexists(self._root / owed.path):
             path = os.path.join(self._folder, owed.path)
