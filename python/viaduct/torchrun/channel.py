@@ -45,7 +45,7 @@ class Refused(RuntimeError):
 
 @contextlib.contextmanager
 def naming_tmpdir() -> Iterator[None]:
-    """Surrounds a parent's writes into its private folder. A full disk names no path by itself."""
+    """Adds the path to an error in a parent's writes to its folder. A full disk names none."""
     try:
         yield
     except OSError as why:
@@ -136,7 +136,7 @@ def stepped() -> None:
 
 
 def stepping_pid() -> int:
-    """Names the process that has made the rank's last step, or 0."""
+    """Returns the name of the process that has made the rank's last step, or 0."""
     return _counts()[STEPPING_PID]
 
 

@@ -28,7 +28,7 @@ class Greeting(NamedTuple):
 
 
 def meet(place: Place, mail: Mail, limit_s: float) -> Greeting:
-    """Waits for the child of rank 0."""
+    """Returns the greeting that the child of rank 0 sends. The other children wait for it."""
     if place.rank == 0:
         own = Greeting(int.from_bytes(os.urandom(8), "little"), place.store_port)
         mail.send(range(1, place.size), _KEY, _GREETING.pack(*own), urgent=True)

@@ -80,7 +80,7 @@ class Weights:
 
     def __init__(self, had_nan: bool, tell: Callable[[Turns, int], None],
                  steps: Callable[[], int]) -> None:
-        """had_nan: in the save of this start. steps: gives the run's step.
+        """Prepares the checks. had_nan: in the save of this start. steps: gives the run's step.
 
         tell: gets the turns, and the step of a save whose check is still open.
         """
@@ -100,7 +100,10 @@ class Weights:
             weakref.finalize(optimizer, self._look_at_last, held).atexit = False
 
     def _look_at_last(self, held: list[weakref.ref[torch.Tensor]]) -> None:
-        """An optimizer that is a local variable is gone before the exit, with its weights."""
+        """Checks the weights when the last optimizer dies.
+
+        One that is a local variable is gone before the exit, with its weights.
+        """
         if os.getpid() == self._pid and not list(self._optimizers):
             self._by_hand = held
             with contextlib.suppress(RuntimeError):
@@ -119,7 +122,10 @@ class Weights:
         yield from (leaf for each in self._by_hand if (leaf := each()) is not None)
 
     def look(self, step: int, has_saved: bool = False) -> None:
-        """Runs before a step. step: how many the run has made."""
+        """Begins a check if one is due, and judges those that have ended. It runs before a step.
+
+        step: how many the run has made.
+        """
         is_due = step != self._checked and (
             has_saved or self._checked is None or step % EVERY_STEPS == 0)
         if not (is_due or self._open) or (

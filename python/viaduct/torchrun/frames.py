@@ -10,7 +10,7 @@ from types import FrameType
 
 @contextlib.contextmanager
 def _without_collection() -> Iterator[None]:
-    """In Python 3.11, a collection inside the calls below can deadlock."""
+    """Pauses the garbage collector, which can deadlock the calls below in Python 3.11."""
     was_enabled = gc.isenabled()
     gc.disable()
     try:

@@ -17,7 +17,7 @@ _PID_BITS = 22      # PID_MAX_LIMIT of Linux
 
 
 def name_of(pid: int) -> int:
-    """A process that /proc does not show gets a name which leads nowhere."""
+    """Returns a process's name. One that /proc does not show gets a name that leads nowhere."""
     status = status_of(pid)
     return status.began_ticks << _PID_BITS | pid if status else pid << _PID_BITS
 
@@ -28,7 +28,7 @@ def number_in(name: int) -> int:
 
 
 def exists(name: int) -> bool:
-    """It does so until its parent has taken its exit code."""
+    """Returns whether the process exists, as it does until its parent has taken its exit code."""
     return bool(number_in(name)) and name_of(number_in(name)) == name
 
 

@@ -19,7 +19,7 @@ RING_BYTES = 8 * RING_STEPS * ROW_WORDS
 
 
 class LinkClock:
-    """Runs while any thread waits for another site."""
+    """Measures the time in which any thread waits for another site."""
 
     def __init__(self) -> None:
         self._spent_ns = self._read_ns = 0
@@ -88,7 +88,7 @@ def _reading(ring: memoryview, step: int) -> Times | None:
 
 
 def read(ring: memoryview, after: int, last: int) -> Iterator[tuple[int, Times]]:
-    """Those of these steps whose beginning and end are in the ring."""
+    """Yields each of these steps whose beginning and end are in the ring, with its times."""
     for step in range(max(after, last - RING_STEPS) + 1, last + 1):
         if (began := _reading(ring, step - 1)) and (ended := _reading(ring, step)):
             yield step, ended.since(began)

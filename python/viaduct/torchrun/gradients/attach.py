@@ -14,7 +14,7 @@ from .meter import Meter
 
 
 def attach(place: Place, mail: Callable[[], Mail]) -> None:
-    """Once. With one site nothing crosses, and all ranks make each step together."""
+    """Installs them, once. With one site nothing crosses, and all ranks make each step together."""
     if len(place.sites) == 1:
         return
     spec = settings.from_environment()

@@ -22,7 +22,7 @@ GROUP_BYTES = 64 << 20      # of the tensors that are joined on the device, whic
 
 
 def _groups(tensors: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
-    """Leaves out empty tensors. One that exceeds the limit is a group of its own."""
+    """Yields the non-empty tensors in groups of at most GROUP_BYTES. A larger one is alone."""
     group: list[torch.Tensor] = []
     size_bytes = 0
     for each in (each for each in tensors if each.numel()):
@@ -36,7 +36,7 @@ def _groups(tensors: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
 
 
 class Buffers:
-    """Serves one model. All its replicas call compare() and share() together."""
+    """Makes one model's buffers equal. All its replicas call compare() and share() together."""
 
     def __init__(self, replicas: Replicas) -> None:
         self._replicas = replicas

@@ -15,7 +15,7 @@ HOOKED = torch.optim.Optimizer, torch.nn.parallel.DistributedDataParallel
 
 
 def _leaves(outputs: object) -> list[torch.Tensor]:
-    """The tensors that a backward pass gives a gradient."""
+    """Returns the tensors that a backward pass gives a gradient."""
     nodes = [getattr(each, "grad_fn", None)
              for each in (outputs if isinstance(outputs, Sequence) else [outputs])]
     seen = set()

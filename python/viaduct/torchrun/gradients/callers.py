@@ -41,13 +41,13 @@ def file_of(frame: FrameType) -> str:
 
 
 def line() -> str:
-    """FILE:LINE of the nearest frame outside those libraries, or else of the outermost."""
+    """Returns FILE:LINE of the nearest frame outside those libraries, or else of the outermost."""
     frame = nearest()
     return f"{file_of(frame)}:{frame.f_lineno}"
 
 
 def stack() -> int:
-    """Equal for calls that came the same way."""
+    """Returns a hash of the stack, which is equal for calls that came the same way."""
     return hash(tuple((frame.f_code.co_filename, frame.f_lineno) for frame in frames()))
 
 

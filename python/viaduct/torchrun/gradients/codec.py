@@ -46,7 +46,7 @@ def widened(dtype: torch.dtype) -> torch.dtype:
 
 
 class Rounding:
-    """An observers.Codec. `sizes` are the elements of each tensor."""
+    """Implements observers.Codec with these encodings. `sizes` are the elements of each tensor."""
 
     def __init__(self, name: str, sizes: Iterable[int] = ()) -> None:
         self.name, self._encoding = name, ENCODINGS[name]
@@ -62,7 +62,7 @@ class Rounding:
         return rest
 
     def _counts(self, first: int, end: int) -> list[int]:
-        """Of the spans of a piece."""
+        """Returns the elements of each span of a piece."""
         edges = [first, *self._ends[bisect.bisect_right(self._ends, first):
                                     bisect.bisect_left(self._ends, end)], end]
         return [high - low for low, high in zip(edges, edges[1:]) if high > low]
@@ -85,7 +85,10 @@ class Rounding:
         return values.to(row.device, widened(row.dtype))
 
     def encode(self, piece: torch.Tensor, first: int) -> torch.Tensor:
-        """A model may have thousands of small tensors, so a finite span costs no call of torch."""
+        """Returns the code of a piece.
+
+        A model may have thousands of small tensors, so a finite span costs no call of torch.
+        """
         counts, values = self._counts(first, first + piece.numel()), piece.contiguous().float()
         wide = piece.contiguous() if piece.element_size() > 4 else values
         if not math.isfinite(values.sum()):
@@ -105,7 +108,7 @@ class Rounding:
         return code
 
     def decode(self, code: torch.Tensor, like: torch.Tensor) -> torch.Tensor:
-        """Raises ValueError for a code that does not fit `like`."""
+        """Returns the values of a code, and raises ValueError if it does not fit `like`."""
         code, wide = code.contiguous(), widened(like.dtype)
         values = code.new_zeros(like.numel(), dtype=torch.float32)
         read, source = _load().viaduct_link_encoding_read, code.data_ptr()
@@ -130,10 +133,10 @@ class Rounding:
         return values
 
     def _bytes(self, count: int, wide: torch.dtype) -> int:
-        """Of the span with that count."""
+        """Returns the bytes of the span with that count."""
         return _encoded_bytes(self._encoding, count) if count > 0 else -count * wide.itemsize
 
 
 def rounding(name: str, sizes: Iterable[int] = ()) -> Rounding | None:
-    """For the word of sync.between.codec."""
+    """Returns the codec that sync.between.codec names, or None for `none`."""
     return None if name == "none" else Rounding(name, sizes)

@@ -15,13 +15,14 @@ NORM_MAX = 1e38     # below it, no sum of a span overflows in any order
 
 
 class Spans:
-    """Those of neighbouring pieces. On the GPU, zeros behind each span fill its last group.
+    """Encodes and decodes the spans of neighbouring pieces.
 
-    Both methods return None for plain values, which are rare and take the way over the CPU.
+    On the GPU, zeros behind each span fill its last group. Both methods return None for plain
+    values, which are rare and take the way over the CPU.
     """
 
     def __init__(self, codec: str, pieces: Sequence[Sequence[int]]) -> None:
-        """pieces: the elements of each span of each."""
+        """Lays out the spans. pieces: the elements of each span of each piece."""
         self._codec, self._pieces = codec, pieces
         self._counts = list(itertools.chain(*pieces))
         self._padded = [size for count in self._counts

@@ -19,7 +19,7 @@ LEAST_BYTES = 1 << 16       # of all buffers; fewer cost less than their hashes
 
 
 class EqualBuffers:
-    """Serves one DDP. All its ranks call it together."""
+    """Broadcasts those buffers of one DDP that differ. All its ranks call it together."""
 
     def __init__(self, replicas: Replicas) -> None:
         self._replicas = replicas
@@ -27,7 +27,7 @@ class EqualBuffers:
 
     def broadcast(self, buffers: Sequence[torch.Tensor],
                   send: Callable[[list[torch.Tensor]], object]) -> None:
-        """send: broadcasts some of these buffers."""
+        """Broadcasts at least the buffers that differ. send: broadcasts some of these buffers."""
         if (any(type(each) is not torch.Tensor or each.layout != torch.strided or each.is_quantized
                 for each in buffers) or sum(each.nbytes for each in buffers) < LEAST_BYTES):
             send(list(buffers))

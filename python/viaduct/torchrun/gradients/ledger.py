@@ -150,7 +150,7 @@ class Ledger:
                 self._replicas.place.site: self._encode(number)}
 
     def _mean(self, name: str, rounds: Iterable[Mapping[int, Codes]]) -> torch.Tensor:
-        """Adds in the order of the sites, so that all ranks get the same bits."""
+        """Returns a parameter's mean change. Sites add in order, so all ranks get the same bits."""
         common = self.outer.common[name]
         mean = common.new_zeros(common.shape)
         for codes in rounds:

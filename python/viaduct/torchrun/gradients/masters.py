@@ -35,14 +35,14 @@ def sample(tensor: torch.Tensor, like: torch.Tensor) -> torch.Tensor:
 
 
 def is_undone(before: torch.Tensor, merged: torch.Tensor, now: torch.Tensor) -> bool:
-    """Whether a parameter is back where it was before a merge. before: a sample."""
+    """Returns whether a parameter is back where it was before a merge. before: a sample."""
     moved = (sample(merged, merged) - before).norm()
     back = (sample(now, now).to(before) - before).norm()
     return before.numel() >= UNDONE_ELEMENTS_MIN and bool(back < UNDONE * moved)
 
 
 def find(optimizer: torch.optim.Optimizer, before: torch.Tensor, after: torch.Tensor) -> str:
-    """Where it has a tensor that followed a parameter's step; or nothing.
+    """Returns the path of the optimizer's tensor that has followed a parameter's step, or nothing.
 
     A flat copy of all parameters begins with the first.
     """

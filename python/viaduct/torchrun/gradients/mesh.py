@@ -18,7 +18,7 @@ def _shape(place: Place) -> tuple[int, int] | None:
 
 
 def advice(place: Place) -> str:
-    """The change that keeps a model's shards inside the sites; a sentence without its stop."""
+    """Returns how to keep a model's shards inside the sites, as a sentence without its stop."""
     shape = _shape(place)
     if not shape:
         return "Use DDP, or equal sites and FSDP2 with one replica per site"
@@ -41,7 +41,7 @@ def _shape_of_world() -> tuple[int, int]:
 
 
 def over_sites() -> DeviceMesh:
-    """viaduct.mesh(). Collective."""
+    """Makes the mesh of viaduct.mesh(). All ranks call it together."""
     if "WORLD_SIZE" not in os.environ and not dist.is_initialized():      # started by hand
         dist.init_process_group(store=dist.HashStore(), rank=0, world_size=1)
     shape = _shape_of_world()

@@ -51,7 +51,7 @@ def _sharder(call: str) -> str:
 
 
 def _shards_by_hand(call: str) -> bool:
-    """Known at once: the steps of such a program may take minutes."""
+    """Returns whether this call shards by hand. It is known at once, as steps may take minutes."""
     return call == "reduce_scatter" or (call == "all_gather" and any(
         frame.f_code.co_filename.endswith("/torch/optim/optimizer.py")
         for frame in callers.frames()))
@@ -64,7 +64,7 @@ def _origin(call: str, stack: int) -> tuple[str, str]:
 
 
 class Meter(Observer):
-    """Only rank 0 gives notices: the others would say the same."""
+    """Counts the bytes that cross. Only rank 0 gives notices: the others would say the same."""
 
     def __init__(self, place: Place) -> None:
         self._place = place
@@ -107,7 +107,7 @@ class Meter(Observer):
             timer.start()
 
     def _after_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
-        """An earlier hook counts the steps, each of which may have several such calls."""
+        """Judges each step that an earlier hook has counted. One may have several such calls."""
         if torch.compiler.is_compiling() or self._steps > WATCHED_STEPS:
             return
         if channel.steps() > self._first_step + self._steps:
@@ -135,7 +135,7 @@ class Meter(Observer):
                            f"these are weights: {advice(self._place)}.")
 
     def conclude(self) -> None:
-        """Also if the steps are slow, or the run is short."""
+        """Gives the notice about sharding, also if the steps are slow or the run is short."""
         if not self.sharder or self._is_cheap or self._place.rank:
             return
         if self._steps > 1:

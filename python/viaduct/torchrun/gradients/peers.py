@@ -34,7 +34,7 @@ SKIPPED_AFTER_S = 10.0      # a step that has not begun so long after its sum wa
 
 
 class Position(NamedTuple):
-    """Of a model's training at one site."""
+    """Says how far a model's training is at one site."""
 
     sums: float = 0
     steps: float = 0    # of optimizers since that sum; infinite if no more will come
@@ -53,7 +53,10 @@ def _pieces(data: torch.Tensor) -> Iterator[memoryview]:
 
 
 class Peers:
-    """`encode` gives this site's change in a round. Hold `lock` to alter what it reads."""
+    """Exchanges the open changes of one model with the other sites.
+
+    `encode` gives this site's change in a round. Hold `lock` to alter what it reads.
+    """
 
     def __init__(self, mail: Mail, name: str, replicas: Replicas,
                  encode: Callable[[int], Codes]) -> None:
@@ -154,7 +157,10 @@ class Peers:
 
     def _answer(self, sites: Iterable[int], number: int, wanted: Position,
                 same: Position = END) -> None:
-        """same: a site that has this position needs only the new label."""
+        """Sends a round's change to those of these sites that lack it at the wanted position.
+
+        same: a site that has this position needs only the new label.
+        """
         with self._sending:
             self._sent = {key: at for key, at in self._sent.items() if key[0] >= self._unmerged}
             sent = {site: self._sent.get((number, site), Position()) for site in sites}

@@ -28,7 +28,7 @@ def set_bytes(tensors: Sequence[torch.Tensor], row: torch.Tensor) -> None:
 
 
 class Replicas:
-    """`device` is where the group wants its tensors."""
+    """Holds a group's ranks by site, and makes its calls. `device`: where it wants its tensors."""
 
     def __init__(self, place: Place, group: dist.ProcessGroup, device: torch.device) -> None:
         self.place, self._group, self.device = place, group, device
@@ -51,7 +51,7 @@ class Replicas:
         return work
 
     def holds_anywhere(self, fact: bool) -> bool:
-        """Asks all replicas. It waits on the host, since a slower site may take long."""
+        """Returns whether any replica has the fact. It waits on the host: a site may take long."""
         row = torch.tensor([fact], dtype=torch.int64, device="cpu")
         with marks.treated(Treatment()):
             dist.all_reduce(row, dist.ReduceOp.MAX, self._group)

@@ -61,7 +61,7 @@ class Saves(Observer):
 
     def _state_dict(self, original: Function, module: torch.nn.Module, *arguments: Any,
                     **keywords: Any) -> Any:
-        """Or another method that reads all weights."""
+        """Shows the merged weights to state_dict(), or to another method that reads all weights."""
         if self._is_idle():
             return original(module, *arguments, **keywords)
         with self._outermost():
@@ -77,7 +77,7 @@ class Saves(Observer):
         return original(module, *arguments, **keywords)
 
     def _tag(self, storage: Any) -> None:
-        """torch.save and pickle ask where each storage lies, before they read it."""
+        """Shows merged weights to torch.save and pickle, which first ask where a storage lies."""
         if self._is_idle() or self._save_storage(storage.data_ptr()):
             return
         for model, known in self._storages.items() if storage.data_ptr() else ():
@@ -91,7 +91,7 @@ class Saves(Observer):
                            "this site's weights, and differs a little between the sites.")
 
     def _storage_ptr(self, original: Function, tensor: torch.Tensor) -> Any:
-        """So does safetensors."""
+        """Does what _tag() does for safetensors, which also asks where each storage lies."""
         if not self._is_idle() and storages.address(tensor):
             self._tag(local(tensor).untyped_storage())
         return original(tensor)
@@ -141,7 +141,7 @@ class Saves(Observer):
                            "average, read parameters() instead of state_dict().")
 
     def _look_for_average(self, saved: torch.nn.Module) -> None:
-        """A twin of a model that was there during its steps, and is no copy of merged weights."""
+        """Tells of a model's twin that was there during its steps, and copies no merged weights."""
         self._note_read(saved)
         for model in self._models.open:
             trained = unwrap(model.module)

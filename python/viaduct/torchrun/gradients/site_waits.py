@@ -37,7 +37,7 @@ class SiteWaits(Observer):
             self._tell(self._ranks[:1], OF_RANK, False)
 
     def look(self) -> None:
-        """Takes the news. One thread calls it again and again."""
+        """Takes the messages about waits that begin or end. One thread calls it again and again."""
         try:
             while self._is_first and (found := self._mail.take(ANYONE, OF_RANK, 0)):
                 begins = found[1] == b"\1"

@@ -45,7 +45,7 @@ class SlowLink:
             patches.wrap("os:_exit", self._exit)
 
     def _check_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
-        """After it, since some optimizers add up the gradients themselves."""
+        """Refuses an unfit program after a step, since some optimizers sum gradients themselves."""
         models, meter = self._models, self._meter
         self._by_hand.close()
         if models.local and meter.sharder == "ZeroRedundancyOptimizer":
@@ -66,7 +66,10 @@ class SlowLink:
                           advice(models.place))
 
     def _set_world(self, original: Function, group: object) -> None:
-        """destroy_process_group() sets None. In an error, the others may never make this step."""
+        """Ends the local steps when destroy_process_group() sets the world to None.
+
+        It does not in an error, because the others may never make this step.
+        """
         original(group)
         if group is None and not _is_failing():
             for model, rounds in self._models.open.items():

@@ -13,7 +13,7 @@ HEAD_BYTES = 64
 
 
 def address(tensor: torch.Tensor) -> int:
-    """Of its storage; 0 if it has none of its own."""
+    """Returns the address of a tensor's storage, or 0 if it has none of its own."""
     held = memory(tensor)
     is_plain = type(held) is torch.Tensor and held.layout == torch.strided
     return held.untyped_storage().data_ptr() if is_plain else 0
@@ -24,18 +24,18 @@ def _bytes(storage: torch.UntypedStorage) -> torch.Tensor:
 
 
 def twin_in(storage: torch.UntypedStorage, models: Collection[Rounds]) -> str:
-    """The weight that it follows at this site alone, as a moving average does; or nothing."""
+    """Names the weight that it follows at this site alone, as a moving average does, or nothing."""
     common = ChainMap(*(rounds.watch.common for rounds in models))
     return next(filter(None, (each.watch.twin_of(_bytes(storage), common) for each in models)), "")
 
 
 def _stamp(rounds: Rounds) -> object:
-    """Changes with each step, and when the model moves to another device or type."""
+    """Returns a value that changes with each step, and with the model's device or type."""
     return rounds.peers.position, [address(each) for each in [*rounds.parameters.values()][:1]]
 
 
 class Storages:
-    """Of one model. A save asks once for each of its tensors, so the answers are kept."""
+    """Finds a model's parameters by storage. A save asks for each tensor, so answers are kept."""
 
     def __init__(self, rounds: Rounds) -> None:
         self._rounds = rounds
@@ -51,7 +51,7 @@ class Storages:
         return self._names.get(wanted, [])
 
     def mend_copy(self, storage: torch.UntypedStorage) -> None:
-        """A copy of this site's newest weights becomes one of the merged. Call names_at() first."""
+        """Gives a copy of this site's newest weights the merged values. Call names_at() first."""
         rounds, copy = self._rounds, _bytes(storage)
         if self._heads is None:
             self._heads = {}
@@ -70,7 +70,7 @@ class Storages:
 
 
 def _take_back(storage: torch.UntypedStorage, merged: torch.Tensor, own: torch.Tensor) -> None:
-    """The program may still use what it has saved, as a teacher or a target network."""
+    """Undoes mend_copy(). The program may still use its copy, as a teacher or a target network."""
     copy = _bytes(storage)
     if torch.equal(copy, _bytes(merged.untyped_storage()).to(copy.device)):
         copy.copy_(_bytes(own.untyped_storage()))

@@ -26,7 +26,10 @@ def _origin(call: str) -> str:
 
 
 class Uncovered(Observer):
-    """A period begins with a coded sum. So it is a step, or with local steps a round."""
+    """Counts the bytes without a codec in each period, which begins with a coded sum.
+
+    So a period is a step, or with local steps a round.
+    """
 
     def __init__(self, period: str) -> None:
         self._period = period

@@ -21,7 +21,7 @@ def _mark(values: torch.Tensor) -> int:
 
 
 class Watch(BaseWatch):
-    """stepped: the weights as their optimizer left them."""
+    """Watches the merges of one model. stepped: the weights as their optimizer left them."""
 
     def __init__(self, site: str, stepped: Tensors) -> None:
         super().__init__(lambda kind, text: channel.notice(f"local-steps/{kind}", text))
@@ -38,7 +38,7 @@ class Watch(BaseWatch):
             {name: weights[name] for name in self._watched}).items())
 
     def end_round(self, weights: Tensors) -> None:
-        """Before their change leaves the site."""
+        """Checks the weights of a round, before their change leaves the site."""
         now, stepped = ({name: size for names, sizes in norms(each)
                          for name, size in zip(names, sizes.cpu())}
                         for each in (weights, self._stepped))
@@ -64,7 +64,7 @@ class Watch(BaseWatch):
                        "copy of the weights, remove it, or the sites train unrelated models.")
 
     def twin_of(self, data: torch.Tensor, common: Collection[int]) -> str:
-        """The weight that these bytes resemble, unless all sites have had just these values."""
+        """Names the weight that these bytes resemble, unless all sites have had these values."""
         for name in self._watched:
             weight = self._stepped[name]
             for dtype in {weight.dtype, torch.float32}:
@@ -81,7 +81,10 @@ class Watch(BaseWatch):
 
     def check_optimizer(self, optimizer: torch.optim.Optimizer, module: torch.nn.Module,
                         parameters: Tensors) -> None:
-        """First weights alone are only a point of reference. With sums, they make new weights."""
+        """Tells the user if the optimizer has its own copy of a weight.
+
+        First weights alone are only a point of reference. With sums, they make new weights.
+        """
         companions = Companions(module, {type(optimizer).__name__: optimizer}, ())
         for name in self._watched:
             weight = self._stepped[name]

@@ -30,7 +30,7 @@ Helper = Callable[..., tuple[Any, Any]]     # PyTorch's _new_process_group_helpe
 
 
 def _await_members(store: dist.Store, count: int, timeout: timedelta) -> None:
-    """Waits in place of a new backend, whose own wait could not be repeated."""
+    """Waits for `count` members in place of a new backend, whose own wait could not be repeated."""
     if store.add("members", 1) == count:
         store.set("complete", "")
     store.wait(["complete"], timeout)
@@ -56,7 +56,7 @@ def _are_backends_mixed(line: Line, gpu_type: str) -> bool:
 class Groups:
     @registry.building()
     def __init__(self, place: Place, mail: Mail, prefix: str = "") -> None:
-        """prefix: of the keys of a rank's child, which uses the stores of the ranks."""
+        """Opens the site's store. prefix: of the keys of a rank's child, in the ranks' stores."""
         self._place, self._mail, self._prefix = place, mail, prefix
         serves = not prefix and place.rank == place.ranks_of(place.site)[0]
         self._site_store = native_limits.patiently(
@@ -70,7 +70,7 @@ class Groups:
         self._is_mixed = False
 
     def address_of(self, port: int) -> tuple[str, int]:
-        """Where this rank reaches that store of rank 0."""
+        """Returns the address at which this rank reaches that store of rank 0."""
         if self._place.site == 0 or self._tunnel is None:
             return self._place.store_host, port
         if port not in self._entrances:
@@ -86,7 +86,7 @@ class Groups:
     @registry.building()
     def make(self, helper: Helper, ranks: Sequence[int], backend: str, store: dist.Store,
              name: str, **options: Any) -> tuple[Any, Any]:
-        """Does what the helper does. ranks: none for the default group."""
+        """Makes a group, as PyTorch's helper does. ranks: none for the default group."""
         place, is_default = self._place, not ranks
         ranks = tuple(ranks or range(place.size))
         if place.rank not in ranks:

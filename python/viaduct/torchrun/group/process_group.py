@@ -171,7 +171,7 @@ class SitesGroup(dist.ProcessGroup):
                                               _op(opts), self._limit_s(opts)) for dtype in kinds])
 
     def average_bucket(self, bucket: Tensor, is_last: bool) -> Any:
-        """Serves DDP in a local step, as SiteSums.average_bucket describes."""
+        """Averages a bucket of DDP in a local step, as SiteSums.average_bucket describes."""
         self._is_fresh = False
         return self._all.average_bucket(bucket, is_last, self._limit_s())
 

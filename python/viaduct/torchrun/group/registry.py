@@ -13,7 +13,7 @@ _thread = threading.local()
 
 
 def is_building() -> bool:
-    """Whether a new store or backend of this thread is Viaduct's own."""
+    """Returns whether a new store or backend of this thread is Viaduct's own."""
     return getattr(_thread, "is_building", False)
 
 
@@ -33,7 +33,7 @@ def building() -> Iterator[None]:
 
 
 def replace(old: Any, new: Any, store: dist.Store) -> None:
-    """`new` takes the place of `old`, with its name, tags and backend. None only removes it."""
+    """Puts `new` in the place of `old`, with its name, tags and backend. None only removes it."""
     world = c10d._world
     world.pg_map[old] = (world.pg_map[old][0], store)
     name = world.pg_names[old]

@@ -51,7 +51,7 @@ def encode(uses: Sequence[Use]) -> bytes:
 
 
 def decode(body: bytes, world_size: int) -> list[Use]:
-    """Returns no uses for a damaged message."""
+    """Returns the uses in a message, or none if it is damaged."""
     try:
         uses = [Use(str(name)[:NAME_CHARS_MAX], tuple(map(int, ranks)), *map(float, amounts))
                 for name, ranks, *amounts in json.loads(body)[:USES_MAX]]

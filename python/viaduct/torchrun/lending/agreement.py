@@ -41,7 +41,7 @@ def _kept_times(place: Place) -> list[float]:
 
 
 class Agreement:
-    """Serves one training. Each site's first rank measures, and all ranks decide alike.
+    """Sets one training's shares. Each site's first rank measures, and all ranks decide alike.
 
     Reports leave one step before they are used, so nobody waits for the link.
     """
@@ -126,7 +126,7 @@ class Agreement:
 
     @contextlib.contextmanager
     def timed(self) -> Iterator[None]:
-        """Surrounds a micro-batch that sums no gradients."""
+        """Times a micro-batch that sums no gradients."""
         began_s = self._busy_s() if self._measures else 0.0
         yield
         if self._measures:

@@ -26,7 +26,7 @@ def _tell_if_unserved(rank: Rank) -> None:
 
 
 def attach(place: Place, mail: Callable[[], Mail]) -> None:
-    """Once. One site has nobody to lend to."""
+    """Installs the lending or its proposal, once. One site has nobody to lend to."""
     if len(place.sites) == 1:
         return
     wished = wishes.from_environment()

@@ -110,12 +110,15 @@ class Courier:
         return pack(value, self._device)
 
     def send(self, to: Sequence[int], topic: str, data: bytes) -> None:
-        """Small values are urgent, or they would wait behind the changes of local steps."""
+        """Sends a value. Small ones are urgent, or they would wait behind local steps' changes."""
         for kind, body in split(data):
             self._mail.send(to, f"{self._name}/{topic}".encode() + kind, body, urgent=kind != BULK)
 
     def _piece(self, sender: int, key: bytes) -> bytearray:
-        """Has no limit, since the sender may save for long. The parents find a rank that hangs."""
+        """Waits for the next piece.
+
+        There is no limit, since the sender may save for long. The parents find a rank that hangs.
+        """
         while not (found := self._mail.take(sender, key, LOOK_S)):
             pass
         return found[1]

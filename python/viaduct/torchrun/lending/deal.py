@@ -48,7 +48,7 @@ def _fit_freely(shape: Shape, most: Sequence[int], batch_s: Sequence[float]) -> 
 
 
 def _fit_alike(shape: Shape, most: Sequence[int]) -> Totals | None:
-    """Bit k of sums[n] says that the first n sites can compute exactly k micro-batches."""
+    """Returns totals with equal counts for a site's ranks and none above `most`, or None."""
     left = sum(shape.equal)
     choices = [sorted(range(shape.least, min(count, left // ranks) + 1),
                       key=lambda each: abs(each - shape.size))

@@ -29,7 +29,7 @@ def _seeded(seed: int, device: torch.device) -> Iterator[None]:
 
 def of(step: int, rank: int, position: int,
        device: torch.device) -> contextlib.AbstractContextManager[None]:
-    """Surrounds the micro-batch that this rank has loaded, wherever it is computed."""
+    """Returns a context that seeds the micro-batch which that rank has loaded, on any rank."""
     if "VIADUCT_REHEARSAL" not in os.environ:
         return contextlib.nullcontext()
     return _seeded(hash((step, rank, position)) % (1 << 32), device)

@@ -55,7 +55,7 @@ class Calls(Observer):
         self._thread, self._hear = threading.get_ident(), hear
 
     def in_batch(self, is_first: bool) -> None:
-        """The ranks would make such calls unequally often."""
+        """Refuses calls inside a micro-batch, which the ranks would make unequally often."""
         def hear(call: str) -> None:
             if not (is_first and _begins_step()):
                 refuse(f"each micro-batch calls {call} with other ranks, at {callers.line()}",
@@ -63,7 +63,10 @@ class Calls(Observer):
         self._listen(hear)
 
     def in_gap(self, has_computed: bool) -> None:
-        """A lender that has not computed yet would make DDP's calls after this one."""
+        """Notes the calls between two micro-batches.
+
+        It refuses them at a lender that has not computed yet, which would make DDP's calls later.
+        """
         def hear(call: str) -> None:
             self._gaps[-1] = f"{call} with other ranks between micro-batches, at {callers.line()}"
             if not has_computed:
@@ -84,7 +87,7 @@ def _compare(actor: str, before: state.Marks, after: state.Marks) -> None:
 
 
 class State:
-    """owners: return the objects that a micro-batch may use, besides the model."""
+    """Refuses changes of state. owners: return what a micro-batch may use, besides the model."""
 
     def __init__(self, model: torch.nn.Module, owners: Callable[[], Iterable[object]],
                  trust: frozenset[str], has_local_steps: bool) -> None:
@@ -98,11 +101,11 @@ class State:
         return state.marks([self._model, *self._owners()], self._trust, self._weights)
 
     def _marks_of_model(self) -> state.Marks:
-        """The model may lead to a trainer or a callback, which count between micro-batches."""
+        """Marks the model without the trainer or a callback, which count between micro-batches."""
         return state.marks([self._model], self._trust, self._weights, self._owners())
 
     def begin_gap(self) -> None:
-        """A hook between two micro-batches may leave data for the next one in the model."""
+        """Marks the model, where a hook between two micro-batches may leave data for the next."""
         self._before_gap = self._marks_of_model()
 
     def end_gap(self) -> None:

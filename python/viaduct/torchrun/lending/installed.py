@@ -30,7 +30,7 @@ def _recorded(folder: Path) -> frozenset[str]:
 
 @functools.cache
 def _is_installed(name: str, path: str) -> bool:
-    """path: the folder of that package, or the file of that module."""
+    """Returns whether a module is installed. path: the folder of a package, or a module's file."""
     if ("-packages/" in path or path.startswith(os.path.dirname(os.__file__) + os.sep)
             or Path(path).name in _recorded(Path(path).parent)):
         return True
@@ -40,7 +40,7 @@ def _is_installed(name: str, path: str) -> bool:
 
 
 def is_of_library(module_name: object) -> bool:
-    """The program may have its own kernels.py or datasets.py."""
+    """Returns whether a module is a library's. The program may have its own datasets.py, say."""
     if (name := str(module_name).partition(".")[0]) not in LIBRARIES:
         return False
     names = getattr(sys.modules.get(name), "__dict__", {})

@@ -91,13 +91,16 @@ class _Loop:
         self._resumed_step = trainer.global_step or None
 
     def flag(self, original: Original) -> None:
-        """Lightning's broadcast of a signal would hold all ranks at the same micro-batch."""
+        """Skips Lightning's broadcast of a signal inside a step.
+
+        It would hold all ranks at the same micro-batch.
+        """
         if not self._steps.is_open:
             original()
 
     @contextlib.contextmanager
     def _without_sum(self) -> Iterator[None]:
-        """Lightning itself would sum FSDP2's gradients over the sites in each micro-batch."""
+        """Turns off the sum of gradients, which Lightning makes for FSDP2 in each micro-batch."""
         for part in self._sharded:
             part.set_requires_all_reduce(False, recurse=False)
         with self._trainer.strategy.block_backward_sync():

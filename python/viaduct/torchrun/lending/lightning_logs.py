@@ -45,7 +45,7 @@ def hold(module: Any, entries: list[Entry], original: Callable[..., None], name:
 
 
 def repeat(trainer: Any, moments: Iterable[Moment]) -> None:
-    """The last moment is the present one."""
+    """Makes the held calls of log() in their order. The last moment is the present one."""
     module, results = trainer.lightning_module, trainer._results
     connector, hook = trainer._logger_connector, module._current_fx_name
     for each in moments:

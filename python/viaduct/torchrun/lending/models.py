@@ -21,7 +21,7 @@ def sharded_parts(model: torch.nn.Module) -> list[Any]:
 
 
 def _shards(model: torch.nn.Module) -> list[Any]:
-    """Asks FSDP2 itself, because the modules hold whole weights after an evaluation."""
+    """Returns FSDP2's own parameters, as the modules hold whole weights after an evaluation."""
     states = [part._get_fsdp_state() for part in sharded_parts(model)]
     return [each for state in states
             for group in getattr(state, "_fsdp_param_groups", None) or [state._fsdp_param_group]

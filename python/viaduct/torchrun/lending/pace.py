@@ -32,7 +32,7 @@ class _Trial(NamedTuple):
 
 
 class Pace:
-    """batch_s: the times by which the shares were dealt before a restart, if any."""
+    """Decides the shares. batch_s: the times by which they were dealt before a restart, if any."""
 
     def __init__(self, shape: Shape, batch_s: Sequence[float] = ()) -> None:
         self._shape, self.batch_s = shape, tuple(batch_s)

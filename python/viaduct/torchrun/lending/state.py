@@ -65,7 +65,7 @@ def _is_readable(tensor: torch.Tensor) -> bool:
 
 
 def _buffer(buffer: torch.Tensor | None) -> object:
-    """Reads all of a large one, because a micro-batch may write a few rows of a memory bank."""
+    """Returns a buffer, or a hash of all of a large one: a memory bank may change in a few rows."""
     if buffer is None or not _is_readable(buffer) or buffer.numel() <= WHOLE_ELEMENTS:
         return buffer
     return hashes.box_hash(buffer.detach(), (0,) * buffer.dim())
@@ -82,7 +82,10 @@ def _own_attributes(value: object) -> list[tuple[str, object]]:
 
 
 def _is_followed(value: object) -> bool:
-    """A library's dataclasses, such as a model's config, take any attribute of the program."""
+    """Returns whether the search enters an object.
+
+    A library's dataclasses, such as a model's config, take any attribute of the program.
+    """
     if type(value).__name__ == "TrainerControl":    # a signal's handler sets its flags at any time
         return False
     return (isinstance(value, (*_RECORDS, torch.optim.Optimizer))
@@ -169,7 +172,7 @@ class _Walk:
                 self._variables(vars(value), names, depth - 1)
 
     def _tensor(self, name: str, place: object, value: torch.Tensor) -> None:
-        """Takes values, because kernels and writes through `.data` do not count as versions."""
+        """Marks a tensor by its values: kernels and writes through `.data` change no version."""
         is_weight = isinstance(value, torch.nn.Parameter) and value.requires_grad
         if is_weight and self._weights == Weights.UNSEEN:
             return

@@ -69,7 +69,7 @@ def tell_of_one_batch(rank: Rank) -> None:
 
 
 class Steps:
-    """Serves one training. All ranks make it together, before the first micro-batch."""
+    """Runs one training's steps. All ranks make it together, before the first micro-batch."""
 
     def __init__(self, rank: Rank, training: Training) -> None:
         place, trust = rank.place, rank.wishes.trust
@@ -134,7 +134,10 @@ class Steps:
 
     @contextlib.contextmanager
     def _batch(self, rank: int, position: int, is_last: bool = False) -> Iterator[None]:
-        """Unless FSDP2 reduces each one, other parameters are harmless or make the sum fail."""
+        """Surrounds a micro-batch with its seed, and with the check of the parameters that it uses.
+
+        Unless FSDP2 reduces each one, other parameters are harmless or make the sum fail.
+        """
         is_checked = self._reduces_each or self._steps <= CHECKED_STEPS
         with (draws.of(self._steps, rank, position, self._device),
               self._rank.used.alike(is_last) if is_checked else contextlib.nullcontext()):
@@ -148,7 +151,10 @@ class Steps:
         self._computed += 1
 
     def _checked(self, is_due: bool) -> contextlib.AbstractContextManager[None]:
-        """A step's first micro-batch may fill caches, receive buffers, and merge."""
+        """Returns the check for changed state, if it is due.
+
+        A step's first micro-batch has none: it may fill caches, receive buffers, and merge.
+        """
         return self._state.unchanged() if is_due and self._computed else contextlib.nullcontext()
 
     @contextlib.contextmanager

@@ -100,7 +100,10 @@ class _Loop:
 
     def step(self, original: Original, model: Any, inputs: Any,
              num_items_in_batch: Any = None) -> Any:
-        """Only the last call of a step returns a loss: that of all micro-batches of this rank."""
+        """Stands in for training_step.
+
+        Only the last call of a step returns a loss: that of all micro-batches of this rank.
+        """
         if not (self._steps and self._steps.is_open):
             refuse("it calls training_step outside the Trainer's loop")
         position, self._position = self._position, self._position + 1

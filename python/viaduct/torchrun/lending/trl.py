@@ -38,7 +38,7 @@ class _Metrics:
             self._is_in_batch = False
 
     def gather(self, original: Original, tensor: Any, *arguments: Any, **keywords: Any) -> Any:
-        """A call of any other code crosses the link, and is refused."""
+        """Skips TRL's gathers in a micro-batch. A call of other code crosses, and is refused."""
         frame: Any = inspect.currentframe()
         caller = frame.f_back.f_back.f_globals["__name__"]      # behind standing_in()
         if self._is_in_batch and caller in MODULES:
@@ -46,7 +46,7 @@ class _Metrics:
         return original(tensor, *arguments, **keywords)
 
     def log(self, original: Original, *arguments: Any, **keywords: Any) -> Any:
-        """Adds up where all ranks meet anyway. A callback may stop the training at some metric."""
+        """Adds up the metrics where all ranks meet anyway. A callback may stop at some metric."""
         control = self._trainer.control
         if control.should_log or control.should_evaluate or control.should_training_stop:
             self._add_up()

@@ -17,7 +17,7 @@ from .wishes import refuse
 
 
 class Used:
-    """Serves all trainings of this process."""
+    """Compares the parameters that a step's micro-batches use, in all trainings of this process."""
 
     def __init__(self) -> None:
         self._of_step: set[Any] = set()
@@ -39,7 +39,10 @@ class Used:
 
     @contextlib.contextmanager
     def alike(self, is_last: bool) -> Iterator[None]:
-        """Surrounds a micro-batch. Any but the last one may skip its backward pass."""
+        """Compares the parameters that a micro-batch uses with those of its step.
+
+        Any but the last one may skip its backward pass.
+        """
         used = self._of_batch = set()
         try:
             yield

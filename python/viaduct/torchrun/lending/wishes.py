@@ -18,7 +18,7 @@ class Wishes(NamedTuple):
 
 
 def from_environment() -> Wishes | None:
-    """Returns None if lending is off."""
+    """Returns the spec's wishes, or None if lending is off."""
     lend = json.loads(os.environ["VIADUCT_LOOP"])["torchrun"].get("lend")
     return Wishes(tuple(lend["shares"]), frozenset(lend.get("trust", ()))) if lend else None
 

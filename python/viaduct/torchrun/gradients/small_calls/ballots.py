@@ -12,7 +12,7 @@ OPEN_MAX = 64   # votes for one word; a later one could only repeat their result
 
 
 class Ballots:
-    """Serves one group."""
+    """Holds the open votes and the agreed words of one group."""
 
     def __init__(self) -> None:
         self._agreed: set[str] = set()

@@ -23,7 +23,7 @@ ByGroup = dict[tuple[int, ...], Ballots]
 
 
 class Keeper(Observer):
-    """Whatever one rank may see alone decides only its vote, and never the route."""
+    """Routes small calls. What one rank may see alone decides only its vote, never the route."""
 
     def __init__(self, models: Models, inside: Sequence[str], crossing: Sequence[str]) -> None:
         self._models, self._inside, self._crossing = models, inside, crossing
@@ -42,7 +42,7 @@ class Keeper(Observer):
         return None
 
     def _ballots_of(self, row: known.Known, trainer: Any) -> ByGroup:
-        """Each training votes again, which also lets all sites begin it together."""
+        """Returns a training's ballots. Each votes again, so all sites also begin it together."""
         training = known.training_of(row, trainer)
         if trainer not in self._trainings or self._trainings[trainer][0] is not training:
             self._trainings[trainer] = training, defaultdict(Ballots)
@@ -95,7 +95,7 @@ class Keeper(Observer):
 
 
 def attach(models: Models, inside: Sequence[str], crossing: Sequence[str]) -> None:
-    """inside, crossing: sync.between.keep_inside and keep_global."""
+    """Installs the keeper. inside, crossing: sync.between.keep_inside and keep_global."""
     if not models.place.rank:
         observe(Order.STEP_CALLS, calls := StepCalls(inside, crossing))
         channel.AFTER_STEP.append(calls.after_step)

@@ -82,7 +82,10 @@ def present() -> tuple[Known, Any] | None:
 
 
 def unheld_signal(inside: Sequence[str]) -> str:
-    """inside: sync.between.keep_inside. An entry for this caller says that no handler saves."""
+    """Names a signal that would reach the program at once, or returns nothing.
+
+    inside: sync.between.keep_inside. An entry for this caller says that no handler saves.
+    """
     name = signals.unheld()
     return "" if name and origins.present().is_among(inside) else name
 

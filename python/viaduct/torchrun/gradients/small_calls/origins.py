@@ -46,7 +46,10 @@ def source_digest(code: CodeType) -> str:
 
 
 def _mark(frame: FrameType) -> str:
-    """A user edits a script all the time, but does not see what an upgrade changes."""
+    """Hashes the calling line, or the whole function if it is installed.
+
+    A user edits a script all the time, but does not see what an upgrade changes.
+    """
     path = frame.f_code.co_filename
     of_function = source_digest(frame.f_code) if "-packages" + os.sep in path else ""
     return (of_function or digest([linecache.getline(path, frame.f_lineno).strip()]))[:MARK_DIGITS]

@@ -33,14 +33,17 @@ class _Cost:
 
 
 def _sets_up_ddp(call: str) -> bool:
-    """It broadcasts weights, buffers and the order of its buckets in a model's first steps."""
+    """Returns whether this is one of DDP's broadcasts in a model's first steps.
+
+    They carry weights, buffers and the order of its buckets.
+    """
     return call == "broadcast" and any(
         frame.f_code.co_filename.endswith("/nn/parallel/distributed.py")
         and frame.f_code.co_name in ("__init__", "_pre_forward") for frame in callers.frames())
 
 
 def _is_flag(call: str, tensor: torch.Tensor) -> bool:
-    """Guesses by the value. A gathered 1 is mostly a size or a weight."""
+    """Guesses by the value whether it is a flag. A gathered 1 is mostly a size or a weight."""
     return tensor.dtype == torch.bool or (
         tensor.numel() == 1 and tensor.item() in ((0, 1) if call == "all_reduce" else (0,)))
 
@@ -59,7 +62,10 @@ class StepCalls(Observer):
         return self._steps_left > 0 and self._calls_left > 0
 
     def route(self, ranks: Sequence[int], call: str, tensor: torch.Tensor | None) -> None:
-        """Looks only at calls that have crossed in the step before, as it waits for the GPU."""
+        """Notes the calls whose value is no flag.
+
+        It looks only at calls that have crossed in the step before, as it waits for the GPU.
+        """
         if self._is_watching and self._before and call in bill.KEPT_CALLS:
             key = call, origins.present()
             if key in self._before and key not in self._varied and (

@@ -28,7 +28,7 @@ class Kept:
 
     def gather(self, name: str, given: torch.Tensor, outputs: Mapping[int, torch.Tensor],
                work: Work, limit_s: float, route: Route) -> Work:
-        """Fills the places of the other sites from the values of this one."""
+        """Starts a gather that fills the places of the other sites from the values of this one."""
         members, own = self._members, plain(given)
         takes = {sender: plain(tensor) for sender, tensor in outputs.items()}
 
@@ -47,7 +47,7 @@ class Kept:
                                  work, limit_s, job)
 
     def broadcast(self, name: str, given: torch.Tensor, root: int, limit_s: float) -> Work:
-        """Lets the first member stand in for a root at another site."""
+        """Starts a broadcast, in which the first member stands in for a root at another site."""
         members, tensor = self._members, plain(given)
         sender = root if root in members.here else members.here[0]
 

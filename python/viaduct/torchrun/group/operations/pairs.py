@@ -106,7 +106,7 @@ class Pairs:
         return self._start(Call("recv", writes=[tensor]), sender, tag, work, job)
 
     def roll_call(self, limit_s: float, names_all: bool, patience_s: float) -> None:
-        """Member 0 names those that are late, in the words that programs know from gloo."""
+        """Waits for all members. Member 0 names the late ones, in the words that gloo uses."""
         line, own, subject = self._line, self._members.own, f"r{next(self._roll_calls)}"
         limit_s, patience_s = line.with_lag_s(limit_s), line.with_lag_s(patience_s)
         if own:

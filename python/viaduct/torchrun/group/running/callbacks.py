@@ -50,7 +50,7 @@ class Origin:
         self.group, self._number, self._followers = group, number, itertools.count()
 
     def next_number(self) -> int:
-        """Above all that a group counts to."""
+        """Returns the number for a callback's next call, above all that a group counts to."""
         digest = hashlib.sha256(f"{self._number}/{next(self._followers)}".encode()).digest()
         return int.from_bytes(digest[:8], "little") + 2**64
 
@@ -59,7 +59,7 @@ ORIGINS: weakref.WeakKeyDictionary[Any, Origin] = weakref.WeakKeyDictionary()   
 
 
 def running() -> Origin | None:
-    """The call whose callback this thread is in."""
+    """Returns the call whose callback this thread is in, if any."""
     return getattr(_thread, "origin", None)
 
 

@@ -33,7 +33,7 @@ promised: dict[Work, Latch] = {}        # calls on a device, until their futures
 
 
 def enter(work: Work, stream: object) -> None:
-    """Not in a callback, which holds a thread that earlier calls may need."""
+    """Queues a call, except in a callback, which holds a thread that earlier calls may need."""
     if callbacks.running() is None:
         work.position = _queued[work] = Position(stream, next(_numbers))
 
@@ -65,7 +65,7 @@ def _begin_capture(original: Callable[..., Any], *arguments: Any, **keywords: An
 
 
 def await_kernels(device: torch.device) -> None:
-    """Without the open calls, which may wait for a rank that waits for the caller."""
+    """Waits for a device, but not for open calls: their peer may be waiting for the caller."""
     _thread.passes = True
     try:
         module_of(device).synchronize(device)

@@ -33,7 +33,7 @@ def refuse_capture(device: torch.device) -> None:
 
 
 def plain(tensor: torch.Tensor) -> torch.Tensor:
-    """The same memory. As with PyTorch's own collectives, autograd does not see it change."""
+    """Returns the same memory as a plain tensor. As in PyTorch's calls, autograd sees no change."""
     refuse_capture(tensor.device)
     if hasattr(tensor, "trigger_wait"):     # the result of a functional collective
         tensor = tensor.trigger_wait()
@@ -48,7 +48,7 @@ def is_on_device(tensor: torch.Tensor) -> bool:
 
 
 def spans(tensors: Iterable[torch.Tensor]) -> list[Span]:
-    """The addresses that they cover."""
+    """Returns the ranges of addresses that the tensors cover."""
     def span(tensor: torch.Tensor) -> Span:
         if tensor.is_contiguous():
             return tensor.data_ptr(), tensor.data_ptr() + tensor.nbytes
@@ -69,7 +69,7 @@ def is_flat(tensors: Sequence[torch.Tensor]) -> bool:
 
 
 def flat(tensors: Sequence[torch.Tensor], copy: bool = False) -> torch.Tensor:
-    """Their elements in one row. Without `copy`, that may be their own memory."""
+    """Returns the tensors' elements in one row. Without `copy`, that may be their own memory."""
     if not copy and tensors[0].dim() == 1 and is_flat(tensors):
         return tensors[0]
     row = joined([each.resolve_conj().resolve_neg().contiguous().view(-1) for each in tensors])
@@ -112,7 +112,7 @@ def read(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
 
 
 def write(tensors: Sequence[torch.Tensor], data: torch.Tensor, sender: str) -> None:
-    """Fills them one after the other."""
+    """Fills the tensors from `data`, one after the other."""
     sizes = [each.nbytes for each in tensors]
     check_size(data.numel(), sum(sizes), sender)
     for tensor, part in zip(tensors, data.split(sizes) if len(sizes) > 1 else [data]):
@@ -123,7 +123,10 @@ def write(tensors: Sequence[torch.Tensor], data: torch.Tensor, sender: str) -> N
 
 
 def _own_stream(device: torch.device, purpose: str) -> Any:
-    """One for all calls. PyTorch has 32 and hands them out in turn, so a later one is NCCL's."""
+    """Returns the one stream for all calls with that purpose.
+
+    PyTorch has 32 and hands them out in turn, so a later one is NCCL's.
+    """
     return devices.side_stream(device, purpose) or devices.module_of(device).current_stream(device)
 
 
@@ -206,7 +209,7 @@ def wait_elsewhere(works: Sequence[Any], device: torch.device) -> Callable[[], N
 
 
 def after_caller(tensors: Iterable[torch.Tensor]) -> AbstractContextManager[None]:
-    """For another thread: its copies follow the kernels that this thread has queued so far."""
+    """Returns a context for another thread, whose copies follow this thread's kernels so far."""
     device = next((tensor.device for tensor in tensors if not tensor.is_cpu), None)
     if device is None:
         return nullcontext()

@@ -60,7 +60,7 @@ class Latch:
 
 class Work(dist.Work):
     def __init__(self, outputs: Sequence[torch.Tensor], limit_s: float | None = None) -> None:
-        """limit_s: of wait(), for a call that has no time limit of its own."""
+        """Makes an open call. limit_s: of wait(), for a call that has no time limit of its own."""
         super().__init__()
         self._held, self._outputs = list(outputs), [weakref.ref(each) for each in outputs]
         self._limit_s = limit_s
@@ -100,7 +100,7 @@ class Work(dist.Work):
             promise.set_result(outputs)
 
     def at_end(self, action: Callable[[], None]) -> None:
-        """Does that at the end, good or bad, and before the program's callbacks."""
+        """Runs an action at the end, good or bad, and before the program's callbacks."""
         with self._lock:
             if not self._done.is_set:
                 self._at_end.append(action)
@@ -179,7 +179,7 @@ class Work(dist.Work):
 
 
 def together(works: Sequence[Work]) -> Work:
-    """Ends when all of these have."""
+    """Returns a work that ends when all of these have."""
     if len(works) == 1:
         return works[0]
     whole = Work([tensor for work in works for tensor in work.result()])
@@ -194,7 +194,7 @@ def together(works: Sequence[Work]) -> Work:
 
 
 class Threads:
-    """Jobs begin in their order, so the oldest open call is under way on every rank.
+    """Runs jobs, which begin in their order. So the oldest open call is under way on every rank.
 
     The threads of a ThreadPoolExecutor would keep a program that has failed from ending.
     """
@@ -215,7 +215,7 @@ class Threads:
                 threading.Thread(target=self._serve, name="viaduct-group", daemon=True).start()
 
     def drain(self, limit_s: float | None) -> bool:
-        """Whether all jobs have ended within that time."""
+        """Waits for all jobs, and returns whether they have ended within that time."""
         with self._lock:
             self._drains += 1
             try:

@@ -70,7 +70,7 @@ class Nccl:
         return getattr(self._native, direction)([tensor], at, 0)
 
     def transfer_all(self, transfers: Sequence[tuple[str, torch.Tensor, int]]) -> Any:
-        """Begins several as one call, so that they need no order."""
+        """Begins several sends and recvs as one call, so that they need no order."""
         device = transfers[0][1].device
         self._native._start_coalescing(device)
         for each in transfers:

@@ -38,7 +38,7 @@ def _create(name: str) -> BinaryIO:
 
 
 def _is_own_user(connection: socket.socket) -> bool:
-    """Anybody on the node can reach an abstract socket."""
+    """Returns whether the peer is this user. Anybody on the node can reach an abstract socket."""
     peer = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
     return int(_CREDENTIALS.unpack(peer)[1]) == os.geteuid()
 
@@ -76,7 +76,7 @@ def _receive(connection: socket.socket) -> BinaryIO:
 
 
 def _rounded(size_bytes: int) -> int:
-    """Adds up to a quarter, so that calls of similar sizes can use the same room."""
+    """Rounds a size up by at most a quarter, so that calls of similar sizes can share a room."""
     step = max((1 << size_bytes.bit_length()) // 8, mmap.ALLOCATIONGRANULARITY)
     return max(-(-size_bytes // step), 1) * step
 
@@ -100,7 +100,7 @@ class Room:
 
 
 class Node:
-    """Serves the members of a group that can map the memory of the first of them.
+    """Holds the memory of a group's members on one node, which the first of them has made.
 
     That one hands out the rooms. It adds one if none is free, so no call waits for another.
     """

@@ -34,7 +34,7 @@ def _is_defined(name: str, dtype: torch.dtype) -> bool:
 
 class Reduction:
     def __init__(self, op: Any, like: torch.Tensor, count: int) -> None:
-        """count: of the ranks whose values it combines."""
+        """Looks up an op and checks the type. count: of the ranks whose values it combines."""
         self.name = next((name for name in _COMBINE if op == getattr(dist.ReduceOp, name)), "")
         if not self.name or not _is_defined(self.name, like.dtype):
             raise RuntimeError(f"viaduct: Cannot use ReduceOp.{self.name or op} with {like.dtype}")

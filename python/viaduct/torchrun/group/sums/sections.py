@@ -44,7 +44,7 @@ class Section(NamedTuple):
         return elements * number // self.total // ALIGN_ELEMS * ALIGN_ELEMS
 
     def of(self, tensors: Iterable[torch.Tensor]) -> list[torch.Tensor]:
-        """Returns at least one view of each."""
+        """Returns this section's share of the tensors, as at least one view of each."""
         if self.total == 1:
             return list(tensors)
         return [view for each in tensors for view in _views(
@@ -79,7 +79,7 @@ class Copies:
                                    sum(self._held.values()) + size_bytes <= COPIED_BYTES_MAX)
 
     def hold(self, size_bytes: int) -> Callable[[], None]:
-        """Returns the release, which may be called twice."""
+        """Counts so many bytes as held, and returns their release, which may be called twice."""
         key = object()
 
         def release() -> None:

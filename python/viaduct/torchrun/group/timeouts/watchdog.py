@@ -65,7 +65,7 @@ class Alarm:
                     self._interrupt()
 
     def cancel(self) -> bool:
-        """Returns whether the wait was interrupted."""
+        """Cancels the alarm, and returns whether the wait was interrupted."""
         with self._lock:
             _looks.discard(self._look)
             return self._has_rung

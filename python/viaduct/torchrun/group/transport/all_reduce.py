@@ -46,7 +46,10 @@ class Whole:
 
 
 def _even_pieces(elements: int, sites: int) -> range:
-    """Equally many for each site. They do not depend on who adds, so neither do a codec's bits."""
+    """Returns where the pieces begin, with equally many for each site.
+
+    They do not depend on who adds, so neither do a codec's bits.
+    """
     count = sites * -(-elements // (sites * PIECE_ELEMS))
     each = ALIGN_ELEMS * -(-elements // (count * ALIGN_ELEMS))
     return range(0, elements, max(each, PIECE_ELEMS_MIN))
@@ -72,7 +75,7 @@ class AtSites:
             self._between.send([self._adders[first]], f"a{first}", addend, bulk=True)
 
     def _add_own(self) -> None:
-        """Comes before any wait for a sum, because the other sites wait for these."""
+        """Adds up and sends this site's pieces before any wait for a sum, as others await them."""
         between, codec = self._between, self._codec
         for first in list(self._addends):
             own, piece = self._addends.pop(first), self._row[first:first + self.firsts.step]
@@ -139,7 +142,7 @@ class AtServers:
 
 
 def _server_encoding(row: torch.Tensor, combine: Combine, codec: Codec | None) -> int | None:
-    """A server only adds, and only in fp32."""
+    """Returns the encoding for a server's sum, or None: a server only adds, and only in fp32."""
     if combine is not torch.Tensor.add_:
         return None
     if codec:

@@ -113,7 +113,7 @@ class Line:
 
     def _take(self, sender: int, subject: str, into: torch.Tensor, use: int, limit_s: float,
               progress: Callable[[int], None] = lambda size_bytes: None) -> int:
-        """Returns the size of the sender's row.
+        """Receives a row into a tensor as `use` says, and returns the size of the sender's row.
 
         limit_s holds for each message, so that a slow link is no error.
         """

@@ -8,10 +8,13 @@ from ....common.messages.place import Place
 
 
 class Members:
-    """A member is a rank of the group. A site is an index of `by_site`."""
+    """Lists a group's members, which are its ranks, by site. A site is an index of `by_site`."""
 
     def __init__(self, place: Place, ranks: Sequence[int], name: str) -> None:
-        """ranks: of the world, in the group's order. name: of no other group of this start."""
+        """Sorts the members by site.
+
+        ranks: of the world, in the group's order. name: of no other group of this start.
+        """
         self.ranks, self.own, self._place = tuple(ranks), list(ranks).index(place.rank), place
         homes = [place.site_of(rank) for rank in ranks]
         self.by_site = [[member for member, at in enumerate(homes) if at == home]

@@ -34,7 +34,7 @@ def as_type(data: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
 
 
 def memory_of(data: torch.Tensor) -> memoryview:
-    """Valid while the tensor lives. NumPy need not be installed."""
+    """Returns a view of the bytes, valid while the tensor lives. NumPy need not be installed."""
     if data.numel() == 0:
         return memoryview(b"")
     return memoryview((ctypes.c_ubyte * data.numel()).from_address(data.data_ptr())).cast("B")
@@ -56,7 +56,7 @@ def joined(parts: list[torch.Tensor]) -> torch.Tensor:
 
 
 def pack(parcels: Parcels) -> torch.Tensor:
-    """The count; sender, receiver and size of each; their bytes."""
+    """Joins parcels into one message: the count; sender, receiver and size of each; their bytes."""
     table = b"".join(_ENTRY.pack(*ends, data.numel()) for ends, data in parcels.items())
     parts = [from_bytes(_COUNT.pack(len(parcels)) + table), *parcels.values()]
     return torch.cat(parts, out=new_bytes(sum(part.numel() for part in parts)))

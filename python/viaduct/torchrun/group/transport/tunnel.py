@@ -36,7 +36,7 @@ def _admit(stamped: bytearray) -> bytes:
 
 
 class Tunnel:
-    """One end: at rank 0, or at a rank of another site."""
+    """Runs one end of the tunnel: at rank 0, or at a rank of another site."""
 
     def __init__(self, place: Place, mail: Mail) -> None:
         self._place, self._mail = place, mail
@@ -47,14 +47,17 @@ class Tunnel:
             threading.Thread(target=job, name="viaduct-store", daemon=True).start()
 
     def entrance(self, port: int) -> int:
-        """A port on loopback that leads to that port of rank 0."""
+        """Opens and returns a port on loopback that leads to that port of rank 0."""
         listener, offset = socket.create_server((LOOPBACK, 0)), port - self._place.store_port
         self._selector.register(listener, selectors.EVENT_READ,
                                 offset if abs(offset) < NEAR_PORTS else port)
         return int(listener.getsockname()[1])
 
     def close(self, linger_s: float) -> None:
-        """Rank 0 serves the others for so long, because torchrun's store outlives the ranks."""
+        """Waits for the connections to end.
+
+        Rank 0 serves the others for so long, because torchrun's store outlives the ranks.
+        """
         with self._changed, suppress(WorldLost):
             if self._place.rank:
                 self._hang_up(list(self._open), socket.SHUT_RD)     # what was written still leaves
@@ -99,7 +102,7 @@ class Tunnel:
                 self._changed.notify_all()
 
     def _deliver(self, end: End, data: bytes, limit: Limit) -> bool:
-        """False: rank 0 may still begin to serve that port."""
+        """Writes to a connection. Returns False while rank 0 may still begin to serve that port."""
         try:
             if self._place.rank == 0 and end not in self._open:
                 port = _HEAD.unpack(end[1])[1]
@@ -113,7 +116,7 @@ class Tunnel:
         return True
 
     def _carry_in(self) -> None:
-        """A store that is not served yet holds up no other."""
+        """Delivers the messages that arrive. A store that is not served yet holds up no other."""
         sender = ANYONE if self._place.rank == 0 else 0
         waiting: dict[End, tuple[bytes, Limit]] = {}
         with suppress(WorldLost):
