@@ -58,7 +58,10 @@ def _world_variables(place: Place, node_of_site: int, restarts: int) -> dict[str
 
 def program_command(place: Place, argv: Sequence[str], environ: Mapping[str, str],
                     restarts: int) -> tuple[list[str], dict[str, str]]:
-    """`environ` is the parent's: it has torchrun's variables for one site (launch/torchrun.c)."""
+    """Returns the program's command and its variables.
+
+    `environ` is the parent's: it has torchrun's variables for one site (jobs/launch/torchrun.c).
+    """
     env = {name: value for name, value in environ.items()
            if not name.startswith(_OF_MPI) or name.startswith(_SETTINGS_OF_MPI)}
     env.update(_world_variables(place, int(environ.get("GROUP_RANK", 0)), restarts))

@@ -54,7 +54,7 @@ class Veto:
 class Program:
     def __init__(self, order: Order, descriptors: Sequence[int], hidden: Hidden, veto: Veto,
                  shown: Mapping[str, str]) -> None:
-        """shown: the variables with which the spare has started, and which /proc still shows."""
+        """Takes the order. shown: the spare's variables at its start, which /proc still shows."""
         self._order, self._descriptors = order, descriptors
         self._hidden, self._veto, self._shown = hidden, veto, shown
         self._pid, self._folder = os.getpid(), os.getcwd()
@@ -88,7 +88,7 @@ class Program:
             self._veto.note(Failure())
 
     def run(self) -> None:
-        """Returns when the script has ended."""
+        """Makes this fork look like a fresh interpreter, and runs the script to its end."""
         argv, environment = self._order.argv, self._order.environment
         # Whatever ends this fork before a step may follow from the fork, so no second one tries.
         self._veto.note(Failure(why=UNPROVEN))

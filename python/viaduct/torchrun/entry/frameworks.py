@@ -36,7 +36,7 @@ def _is_deepspeed(strategy: object) -> bool:
 
 
 def _check_tensor_parallelism(strategy: object, count: int) -> None:
-    """Tells if it crosses the link by default. Another size would change the program's batch."""
+    """Warns if the default tensor parallelism crosses the link. Another size changes the batch."""
     if (getattr(strategy, "_tensor_parallel_size", None) == "auto"
             and any(site.ranks % count for site in from_environment().sites)):
         devices, nodes = _layout()
@@ -47,7 +47,7 @@ def _check_tensor_parallelism(strategy: object, count: int) -> None:
 
 
 def _device_count(devices: object, of_all: int) -> int:
-    """`devices` is 4, "4", "0,1,2,3", [0, 1, 2, 3] or a word for all."""
+    """Counts `devices`, which is 4, "4", "0,1,2,3", [0, 1, 2, 3] or a word for all."""
     text = str(devices).strip()
     if text in _ALL_DEVICES:
         return of_all
@@ -83,7 +83,7 @@ def _choose_devices(original: Callable[[Any], None], connector: Any) -> None:
 
 def _check_devices(original: Callable[..., None], environment: object, num_devices: int,
                    num_nodes: int) -> None:
-    """They are not corrected, because programs compute their batch from the same numbers."""
+    """Refuses wrong numbers. It corrects none, because programs compute their batch from them."""
     size, here = _sizes()
     if num_devices * num_nodes != size or num_devices < here:
         batches.wait_if_site_is_away(f"Lightning has devices={num_devices}")
@@ -96,7 +96,7 @@ def _check_devices(original: Callable[..., None], environment: object, num_devic
 
 def _prepare_model(original: Callable[..., Any], accelerator: Any, *arguments: Any,
                    **keywords: Any) -> Any:
-    """Without a GPU, Accelerate makes the process group and then ignores it."""
+    """Warns if each rank trains alone. Without a GPU, Accelerate ignores its own process group."""
     size, _ = _sizes()
     if accelerator.num_processes < size:
         channel.notice("separate_models", (
@@ -107,7 +107,7 @@ def _prepare_model(original: Callable[..., Any], accelerator: Any, *arguments: A
 
 
 def _wrap_if_there(name: str, wrapper: Callable[..., Any], module: ModuleType) -> None:
-    """A version without that method runs as it does under torchrun on several nodes."""
+    """Wraps a method if it exists. A version without it runs as under torchrun on several nodes."""
     owner, method = name.partition(":")[2].split(".")
     if hasattr(getattr(module, owner, None), method):
         patches.wrap(name, wrapper)

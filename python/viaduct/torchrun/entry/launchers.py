@@ -42,7 +42,7 @@ def _run_rank(argv: Sequence[str], more: Mapping[str, str]) -> None:
 
 
 def _compare_ranks(asked: int) -> None:
-    """Tools that count this node's devices ask for as many ranks, or for 1."""
+    """Warns if a launcher asks for other ranks. Some count this node's devices, or ask for 1."""
     size = int(_fixed["WORLD_SIZE"])
     if asked > 1 and asked not in (size, int(_fixed["LOCAL_WORLD_SIZE"])):
         channel.notice("launcher_ranks", (
@@ -76,7 +76,7 @@ def _has_accelerator() -> bool:
 
 
 def _accelerate(original: Callable[[Namespace], Any], args: Namespace) -> Any:
-    """One machine, so that it calls neither ssh nor mpirun."""
+    """Gives Accelerate this world as one machine, so that it calls neither ssh nor mpirun."""
     _compare_ranks(args.num_processes or 0)
     args.num_processes, args.num_machines, args.machine_rank = int(_fixed["WORLD_SIZE"]), 1, 0
     args.mpirun_hostfile, args.main_process_port = None, 0
@@ -89,7 +89,7 @@ def _accelerate(original: Callable[[Namespace], Any], args: Namespace) -> Any:
 
 
 def _as_no_rank(original: Callable[..., None], *arguments: Any, **keywords: Any) -> None:
-    """`trl` builds TrainingArguments to check them. That would make it the rank, not its script."""
+    """Hides the rank's variables, or `trl` would become the rank by checking TrainingArguments."""
     hidden = {name: os.environ.pop(name) for name in ("LOCAL_RANK", "WORLD_SIZE")
               if name in os.environ}
     try:
@@ -112,7 +112,7 @@ def _deepspeed(_original: object, args: Sequence[str] | None = None) -> None:
 
 
 def install() -> None:
-    """Before the program runs. Imports none of the tools."""
+    """Patches the launchers before the program runs, and imports none of them."""
     _fixed.update(json.loads(os.environ.get(COPY, "{}")) or fixed_variables(os.environ))
     patches.wrap("torch.distributed.launcher.api:launch_agent", _launch_agent)
     patches.wrap("accelerate.utils.launch:prepare_simple_launcher_cmd_env", _accelerate)

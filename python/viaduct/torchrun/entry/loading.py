@@ -28,7 +28,10 @@ def _interpreter(command: str, environ: Mapping[str, str]) -> str:
 
 
 def loads_library(command: str, environ: Mapping[str, str]) -> bool:
-    """Asks the loader, as `ldd` does. The answer is no for a program that Viaduct does not know."""
+    """Returns whether the command loads the preloaded library. It asks the loader, as `ldd` does.
+
+    The answer is no for a program that Viaduct does not know.
+    """
     try:
         path = _interpreter(command, environ)
         given = preload.variables({**environ, preload.PATHS: os.sep})

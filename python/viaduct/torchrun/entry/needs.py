@@ -44,7 +44,7 @@ class Need(NamedTuple):
         return Lack(self.what, BIND, self.mount)
 
     def is_met(self, root: str = "") -> bool:
-        """root: where this process finds the container's files, if it is outside."""
+        """Returns whether the container has it. root: its files, for a process outside of it."""
         if not self.identity:
             return os.path.exists(root + self.path)
         return identity_of(root + self.path) == list(self.identity)

@@ -34,12 +34,15 @@ def _arguments() -> list[str]:
 
 
 def _is_the_program() -> bool:
-    """Not a process that the program has started with multiprocessing."""
+    """Returns whether this is the program, and no process that it started with multiprocessing."""
     return os.getpid() in _origin and "--multiprocessing-fork" not in _origin[os.getpid()][1]
 
 
 def begin_again_if_local(rank: int, size: int, gpus: int) -> None:
-    """Returns if that is no cure. LOCAL_RANK often chooses the GPU, so each rank must find one."""
+    """Starts the program again with LOCAL_RANK=RANK, if it has used LOCAL_RANK as its rank.
+
+    Returns if that is no cure. LOCAL_RANK often chooses the GPU, so each rank must find one.
+    """
     place = from_environment()
     if not _is_local_rank(rank, size) or 0 < gpus < place.size or not _is_the_program():
         return
@@ -56,7 +59,7 @@ def begin_again_if_local(rank: int, size: int, gpus: int) -> None:
 
 def _new_sampler(original: Callable[..., None], sampler: Any, *arguments: Any,
                  **keywords: Any) -> None:
-    """It is not corrected, because the number may be meant, as in a loop over all ranks."""
+    """Notes a sampler's rank. It is not corrected: it may be meant, as in a loop over all ranks."""
     original(sampler, *arguments, **keywords)
     if sampler.rank == from_environment().rank:
         _sampled.add(sampler.total_size)
@@ -76,6 +79,6 @@ def _check_samplers() -> None:
 
 
 def install() -> None:
-    """Before the program runs."""
+    """Notes how this process has started, and watches its samplers. Runs before the program."""
     _origin[os.getpid()] = os.path.realpath("/proc/self/cwd"), _arguments(), dict(os.environ)
     patches.wrap("torch.utils.data.distributed:DistributedSampler.__init__", _new_sampler)

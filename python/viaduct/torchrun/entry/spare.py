@@ -98,7 +98,7 @@ class _Spare:
                                  os.path.dirname(os.path.realpath(order.argv[1])))
 
     def _keep(self, line: Line, order: Order) -> Program:
-        """Runs in the keeper, and returns only in the program.
+        """Forks the program from the keeper, and returns only in the program.
 
         The keeper leads the program's group, reports its end, and kills the group after the parent.
         """
@@ -154,7 +154,7 @@ class _Spare:
         return self._keep(line, order)
 
     def serve(self) -> Program:
-        """Returns only in a program. The spare ends with its owner."""
+        """Serves orders until the spare's owner ends. Returns only in a program."""
         gc.freeze()     # a collection would write to these objects, and so copy their pages
         listener = socket.socket(socket.AF_UNIX)
         listener.bind(self._plan["address"])    # only now, so that no start waits for the imports
@@ -173,7 +173,7 @@ class _Spare:
 
 
 def main() -> None:
-    """Reads its plan from the standard input. Returns only in a program, when that has ended."""
+    """Runs the spare by the plan on its standard input. Returns only in a program, at its end."""
     signal.pthread_sigmask(signal.SIG_BLOCK, BLOCKED)
     with open(0, closefd=False, encoding="ascii") as source:
         plan = json.load(source)

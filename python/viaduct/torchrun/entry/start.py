@@ -105,7 +105,7 @@ def claim() -> bool:
 
 
 def attach() -> None:
-    """This process has become the rank."""
+    """Checks the container, and notes that this process has become the rank."""
     container.check()
     while _until_grouped:
         _until_grouped.pop().remove()
@@ -133,7 +133,7 @@ def _record_imports() -> None:
 
 
 def hook(is_fork: bool = False) -> None:
-    """is_fork: this process is a fork of a spare process, which needs no further record."""
+    """Installs all patches. is_fork: this is a fork of a spare, which needs no further record."""
     if place.VARIABLE not in os.environ:
         return
     if reading.VARIABLE in os.environ:      # first, because it may start Python again

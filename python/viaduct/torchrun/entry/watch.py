@@ -32,7 +32,7 @@ def no_group_text(size: int) -> str:
 
 
 def lone_ranks_text(folder: str, size: int) -> str:
-    """For the end of a program that has made no process group."""
+    """Returns the message for the end of a program that has made no process group."""
     if Path(folder, HOOKED).exists():
         return no_group_text(size)
     return (f"the program has made no process group, so each of its {size} ranks has worked alone. "
@@ -41,7 +41,7 @@ def lone_ranks_text(folder: str, size: int) -> str:
 
 
 def mark_hooked(folder: str) -> None:
-    """The file is never closed. Forks inherit it, as they do the hook."""
+    """Marks this process by a file that stays open. Forks inherit it, as they do the hook."""
     os.open(os.path.join(folder, HOOKED), os.O_RDONLY | os.O_CREAT, 0o600)
 
 
@@ -54,7 +54,7 @@ def is_grouped(folder: str) -> bool:
 
 
 def _holds(pid: int, path: str) -> bool:
-    """Compares the files, because a container may have mounted that one at another path."""
+    """Returns whether the process has that file open. A container may give it another path."""
     for descriptor in os.listdir(f"/proc/{pid}/fd"):
         with contextlib.suppress(FileNotFoundError):
             link = f"/proc/{pid}/fd/{descriptor}"
@@ -64,7 +64,7 @@ def _holds(pid: int, path: str) -> bool:
 
 
 def _unhooked(pids: Iterable[int], mark: str) -> Iterator[tuple[int, str]]:
-    """Pid and command of the processes that have PyTorch without the hook."""
+    """Yields the pid and command of each process that has PyTorch without the hook."""
     for pid in pids:
         with contextlib.suppress(OSError):
             if not _holds(pid, mark) and b"/libtorch" in Path(f"/proc/{pid}/maps").read_bytes():
@@ -97,7 +97,7 @@ class Watch:
 
     def __init__(self, environ: Mapping[str, str], saves: str | None,
                  has_stepped: Callable[[], bool]) -> None:
-        """saves: checkpoint.folder."""
+        """Prepares the answers to the program's requests. saves: checkpoint.folder."""
         self._environ, self._saves, self._has_stepped = environ, saves, has_stepped
         self._folder = environ[channel.VARIABLE]
         self._is_unexplained = False    # a container has begun since the last Python with the hook
@@ -152,7 +152,7 @@ class Watch:
                 "environment: write PYTHONPATH=$PYTHONPATH:DIR instead of PYTHONPATH=DIR")
 
     def refuse_unhooked(self) -> None:
-        """For a thread. Returns once the program has its process group."""
+        """Raises Refused if PyTorch runs without the hook. Blocks until the program has a group."""
         before: set[tuple[int, str]] = set()
         pause_s, mark = FIRST_LOOK_S, os.path.join(self._folder, HOOKED)
         while not is_grouped(self._folder):

@@ -18,7 +18,7 @@ MISSED = ""     # as a digest: the site that asks has no such file
 class Answers:
     def __init__(self, disk: Disk, peers: Peers, digests: Digests,
                  flush: Callable[[], None]) -> None:
-        """flush: fetches the newest records from all ranks of this site."""
+        """Answers from that disk. flush: fetches the newest records from this site's ranks."""
         self._disk, self._peers, self._digests, self._flush = disk, peers, digests, flush
         self._reading = threading.Lock()    # several threads would only compete for the GIL
         self.spent_s = 0.0      # of a processor
@@ -33,12 +33,12 @@ class Answers:
         return existing(paths, self._disk.exists)
 
     def _is_equal(self, path: str, piece: int, digest: str) -> bool:
-        """The usual case, with the fewest calls."""
+        """Returns whether the file has that digest. It is the usual case, with the fewest calls."""
         return bool(path) and self._disk.places.kind(path) != IGNORED and self._digests.of_file(
             self._disk.source(path), piece)[0] == digest
 
     def _is_same(self, path: str, piece: int, digest: str) -> bool:
-        """A site learns nothing about a file that is not compared."""
+        """Returns whether the file passes. Ignored ones do, so no site learns about them."""
         if self._disk.places.kind(path) == IGNORED:
             return True
         return digest != MISSED and self._digests.of_file(

@@ -11,7 +11,7 @@ PATH, SETTINGS = "", "settings"     # in place of the digest of a value
 
 
 def holds_settings(path: str) -> bool:
-    """Such a file is the same at all sites, whatever its name. Data may come in shards."""
+    """Returns whether it is code or settings, which all sites share. Data may come in shards."""
     return path.endswith((".py", ".sh", ".yaml", ".yml", ".json", ".toml", ".ini", ".cfg", ".gin"))
 
 
@@ -20,7 +20,7 @@ def word_for(path: str) -> str:
 
 
 def script_index(argv: Sequence[str]) -> int:
-    """A site may put its own interpreter or container before the script or the module."""
+    """Finds the script or module. A site may put its own interpreter or container before it."""
     for index, word in enumerate(argv):
         if word.endswith(".py") or (index > 1 and argv[index - 1] == "-m"
                                     and os.path.basename(argv[index - 2]).startswith("python")):

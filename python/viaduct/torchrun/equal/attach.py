@@ -34,7 +34,7 @@ _trainings: list[Training] = []     # at most one
 
 
 def merged(model: str, ranks: Sequence[int], weights: Mapping[str, torch.Tensor]) -> None:
-    """Local steps have just given these ranks the same weights."""
+    """Probes the weights, which local steps have just made the same for these ranks."""
     for training in _trainings:
         training.after_merge(model, ranks, [weights[name] for name in sorted(weights)])
 
@@ -70,7 +70,7 @@ def _compare_training(place: Place, mail: Mail) -> None:
 
 
 def _compare_samplers(place: Place) -> None:
-    """Also finds other data that no trace shows, such as a stream or a shorter listing."""
+    """Compares the samplers' lengths. That finds what no trace shows: a stream, a short listing."""
     counts = Counter[str]()
 
     def new_sampler(original: Callable[..., None], sampler: Any, *given: Any, **named: Any) -> None:
@@ -92,7 +92,7 @@ def _compare_samplers(place: Place) -> None:
 
 
 def attach(place: Place, mail: Callable[[], Mail]) -> None:
-    """Once, when the process becomes a rank."""
+    """Starts the comparisons in the program, once, when the process becomes a rank."""
     if channel.VARIABLE not in os.environ or "VIADUCT_RUN" not in os.environ:
         return
     facts.tell_received(_tell, os.environ["VIADUCT_RUN"])

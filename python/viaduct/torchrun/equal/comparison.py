@@ -44,7 +44,7 @@ Batch = list[tuple[Item, str, int]]     # with the digest, and the size of the f
 class Comparison:
     def __init__(self, place: Place, disk: Disk, peers: Peers, digests: Digests,
                  roots: dict[int, Roots], tell: Callable[[str, str], None]) -> None:
-        """roots: of the other sites, by their first ranks. tell: does not return at a stop."""
+        """Makes empty queues. roots: of the other sites, by first rank. tell: blocks at a stop."""
         self._place, self._disk, self._peers, self._digests = place, disk, peers, digests
         self._roots, self._tell_run, self._places = roots, tell, disk.places
         self.answers = Answers(disk, peers, digests, self._flush)
@@ -107,7 +107,7 @@ class Comparison:
 
     # ---- reads ----
     def take_modules(self, modules: dict[str, str]) -> None:
-        """Only its name shows which module of another site a path stands for."""
+        """Queues modules with their names, which alone identify them at another site."""
         self._disk.modules.update(modules)
         for name, path in modules.items():
             self._disk.reads.setdefault(path, self._disk.began_ns)
@@ -130,7 +130,7 @@ class Comparison:
             (self._first if may_stop else self._rest).append((path, 0, ""))
 
     def _compare_nodes(self) -> None:
-        """This node's disk stands for the site, so a node with its own copy must agree with it."""
+        """Compares other nodes' own copies with this node's disk, which stands for the site."""
         while self._of_nodes:
             rank, paths = self._of_nodes.popitem()
             digests = [(path, digest) for path in paths if self._places.kind(path) == INPUT
@@ -185,7 +185,7 @@ class Comparison:
             self._tell(differences.INFORMATION, differences.of_others(found[INFORMATION]))
 
     def _digest(self, queue: deque[Item], are_made: bool) -> tuple[Batch, int]:
-        """Takes a part of a batch from that queue. Also returns its cost in bytes."""
+        """Hashes a part of a batch from that queue, and returns it with its cost in bytes."""
         batch, cost_bytes = Batch(), 0
         for _ in range(min(len(queue), BATCH_FILES // PARTS)):
             path, piece, _ = item = queue.popleft()
@@ -229,7 +229,7 @@ class Comparison:
         return cost_bytes
 
     def _turn(self, takes_rest: bool, now_s: float) -> bool:
-        """Returns whether there was work."""
+        """Compares the next batch, and returns whether there was work."""
         with self._lock:
             began_s = time.thread_time()
             self._take_news()
@@ -275,7 +275,7 @@ class Comparison:
                 if not (self._disk.exists(paths[at]) or self._disk.write_of(paths[at], 0))]
 
     def in_vain(self) -> list[tuple[str, str, str]]:
-        """For differences.likely_cause()."""
+        """Returns the misses that another site has, for differences.likely_cause()."""
         self._flush()
         return [(self._name(self._place.rank), side.shown, self._name(rank))
                 for _, rank, side in self._owners()]
@@ -309,7 +309,7 @@ class Comparison:
                         self._name(self._place.rank), other.shown, self._name(rank)))
 
     def compare_made(self) -> None:
-        """At the first step. What the sites write later are their outputs."""
+        """Compares what the program has made, at the first step. Later writes are outputs."""
         with self._lock:
             writes = self._disk.writes
             paths = (path for path in list(self._disk.reads if writes else ())
@@ -321,13 +321,13 @@ class Comparison:
 
     # ---- waits ----
     def gather(self) -> None:
-        """All sites do this before any of them settles."""
+        """Collects the records and announces the writes. All sites do so before any settles."""
         self._flush()
         with self._lock:
             self._announce_writes()
 
     def settle(self, is_end: bool) -> None:
-        """Returns when the reads so far are compared, and never after a stop."""
+        """Compares the reads so far. It never returns after a stop."""
         took_s = (time.time_ns() - self._disk.began_ns) / 1e9
         until_s = time.monotonic() + min(AWAITED_SHARE * took_s, AWAITED_MAX_S)
         with self._lock:

@@ -46,7 +46,7 @@ class Side(NamedTuple):
 
 
 class Difference(NamedTuple):
-    """Both pairs have the site with the lower number first."""
+    """A path as two sites see it. Both pairs have the site with the lower number first."""
 
     sites: Sequence[str]
     sides: Sequence[Side]
@@ -179,7 +179,7 @@ def of_lengths(sites: Sequence[str], lengths: Sequence[int], where: str) -> str:
 
 
 def likely_cause(misses: Sequence[Sequence[str]], output: str) -> str:
-    """For a program that has failed. misses: the arguments of in_vain(), the newest first."""
+    """Explains a program's failure. misses: the arguments of in_vain(), the newest first."""
     named = sorted(misses, key=lambda each: os.path.basename(each[1]) not in output)
     text = "; ".join(in_vain(*each) for each in named[:2])
     return text and (f"Likely cause: {text}. Outside checkpoint.folder, the sites share no disk. "

@@ -37,7 +37,7 @@ class Write(NamedTuple):
 
 class Disk:
     def __init__(self, places: Places, pins: Pins, memory: str, began_ns: int) -> None:
-        """memory: a file that keeps the written paths for later starts. began_ns: of this one."""
+        """Recalls the written paths that the file `memory` keeps. began_ns: of this start."""
         self.places, self._pins, self._memory = places, pins, memory
         self._pinned_names = set(map(os.path.basename, [*pins.code, *pins.edited]))
         self.began_ns = began_ns
@@ -117,13 +117,13 @@ class Disk:
                 file.write(os.fsencode("".join(records)))
 
     def forget(self, path: str) -> None:
-        """The next start compares this file again, although the program has written it."""
+        """Lets the next start compare this file again, although the program has written it."""
         self._remember([trace.encode(trace.MISS, 0, each)
                         for each in {*above(path), *above(os.path.realpath(path))}
                         if each in self.writes])
 
     def _take_write(self, given: str, write: Write) -> list[str]:
-        """Returns the records for later starts."""
+        """Notes a write, and returns its records for later starts."""
         kept: list[str] = []
         if self.places.kind(given) == IGNORED or len(self.writes) >= PATHS_MAX:
             return kept
@@ -178,7 +178,7 @@ class Disk:
         return 0
 
     def write_of(self, path: str, changed_ns: int) -> Write | None:
-        """The program may also have renamed a folder above the file."""
+        """Finds the program's write of the file, or its rename of a folder above the file."""
         for each in (*above(path), *above(os.path.realpath(path))):
             write = self.writes.get(each)
             if write and (write.is_sure or changed_ns >= write.time_ns - TICK_NS):
@@ -186,7 +186,7 @@ class Disk:
         return None
 
     def side(self, path: str) -> tuple[Side, int]:
-        """Also returns the rank that may still be writing the file, or -1."""
+        """Returns what this site knows of a path, and the rank that may still write it, or -1."""
         size_bytes = changed_ns = 0
         with contextlib.suppress(OSError):
             status = os.stat(source := self.source(path))

@@ -19,14 +19,17 @@ KEPT_MAX = 256      # probes that wait for those of other sites
 
 
 def counterparts(place: Place) -> list[int]:
-    """Where equal sites hold replicas, these ranks have the same shard or stage as this rank."""
+    """Returns the other sites' ranks at this index. In equal replicas, they hold the same part."""
     index = place.ranks_of(place.site).index(place.rank)
     return [place.ranks_of(at)[index] for at, site in enumerate(place.sites)
             if at != place.site and index < site.ranks]
 
 
 class Exchange:
-    """Both sites of a pair compare, since either may end first. The run shows equal texts once."""
+    """Exchanges and compares probes with the counterparts.
+
+    Both sites of a pair compare, since either may end first. The run shows equal texts once.
+    """
 
     def __init__(self, place: Place, mail: Mail, notice: Notice) -> None:
         self._place, self._mail, self._notice = place, mail, notice

@@ -34,7 +34,10 @@ class Folders:
         self._disk, self._places, self._digest = disk, disk.places, digests.of_text
 
     def members(self, paths: Sequence[str], series: str) -> Members:
-        """paths: from Places.at(). series: a digest. A file that is new or written is no input."""
+        """Returns the digests of the names of a series, and those of its inputs.
+
+        paths: from Places.at(). series: a digest. A file that is new or written is no input.
+        """
         found: list[str] = []
         for folder in existing(paths, os.path.isdir)[:1]:
             with contextlib.suppress(OSError):

@@ -39,7 +39,7 @@ def _received_settings(argv: Sequence[str], pins: pinned.Pins) -> Iterator[tuple
 class Inputs:
     def __init__(self, place: Place, mail: Mail | None, argv: Sequence[str], saves: str | None,
                  notice: facts.Notice, pins: pinned.Pins) -> None:
-        """saves: checkpoint.folder. notice: does not return if it stops the run."""
+        """Prepares the handlers. saves: checkpoint.folder. notice: blocks if it stops the run."""
         self._place, self._mail, self._argv, self._notice = place, mail, argv, notice
         self._saves, self._pins = saves, pins
         self._root = os.path.realpath(saves) if saves else ""
@@ -70,7 +70,7 @@ class Inputs:
         return {**files.variables, **self._sites.order_listings(f"{folder}/reads")}
 
     def take_imported(self, modules: imported.Modules, has_stepped: bool) -> None:
-        """Only the running program shows where Python has found its modules."""
+        """Keeps and compares the modules. Only the running program shows where it found them."""
         _, left_out = imported.keep(os.environ["VIADUCT_RUN"], self._argv, modules, self._began_s)
         if left_out and self._only_one_notice.acquire(blocking=False):
             self._notice(reading.NOTICE, left_out)

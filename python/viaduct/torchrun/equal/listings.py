@@ -57,7 +57,7 @@ class Source:
                 [each.path for each in entries if each.is_dir(follow_symlinks=False)])
 
     def _nearby(self, folder: str, sent: set[str]) -> Iterator[tuple[str, list[str]]]:
-        """A data set with a folder per sample must not cost a round trip per folder.
+        """Yields the orders of nearby folders, so that a folder per sample costs no round trip.
 
         It stays below a folder that the rank has listed, so it enters no unrelated tree.
         """
@@ -74,7 +74,7 @@ class Source:
 
     def orders(self, rank: int, paths: Sequence[str],
                looks_ahead: bool) -> tuple[list[str], Orders]:
-        """paths: from Places.at(). Returns that folder's order, and those of others."""
+        """Returns that folder's order, and those of others. paths: from Places.at()."""
         found, ahead, sent = existing(paths, os.path.isdir), Orders(), self._sent[rank]
         room, until_s = AHEAD_ENTRIES, time.monotonic() + AHEAD_S
         for path, order in self._nearby(found[0], sent) if found and looks_ahead else ():
@@ -96,7 +96,7 @@ class Sorter:
                  ask: Callable[[Sequence[str], bool], tuple[list[str], Orders]],
                  is_filling: Callable[[], bool] = bool,
                  differs: Callable[[str, bool], None] = lambda *_: None) -> None:
-        """roots: of rank 0's site. ask: calls Source.orders.
+        """Sorts by the order of rank 0's site. roots: of that site. ask: calls Source.orders.
 
         is_filling: tells whether that site is writing files before its first step.
         differs: gets a folder that has other names there, and whether its path was relative.
@@ -110,7 +110,7 @@ class Sorter:
 
     def _sort(self, paths: Sequence[str], names: Sequence[bytes]
               ) -> tuple[list[int], bool, int]:
-        """Also returns the number of entries at rank 0's site."""
+        """Returns what places_of() does, and the number of entries at rank 0's site."""
         got_s, order = self._ahead.pop(self._digests.of_text(paths[0] or paths[1]), (-FRESH_S, []))
         if time.monotonic() < got_s + FRESH_S:
             places, is_whole = places_of(names, order, self._digests.of_bytes)
@@ -124,7 +124,7 @@ class Sorter:
         return *places_of(names, order, self._digests.of_bytes), len(order)
 
     def _waits(self, folder: str) -> bool:
-        """If each site unpacks its own data, the order exists only when rank 0's site is done."""
+        """Pauses while rank 0's site unpacks its data and has no order yet. True: it has paused."""
         with contextlib.suppress(OSError):
             if (self._pauses < PAUSES_MAX and os.stat(folder).st_ctime > self._began_s
                     and (self._places.kind(folder) == INPUT or "/.cache/" in folder)
@@ -135,7 +135,7 @@ class Sorter:
         return False
 
     def answer(self, request: bytes) -> bytes:
-        """An empty answer leaves the order as it is."""
+        """Returns the places of a request's names. An empty answer leaves the order as it is."""
         head, *names = request.removesuffix(b"\0").split(b"\0")
         folder = os.fsdecode(head[1:])
         if not (folder.startswith("/") and self._places.has_common_order(folder)):

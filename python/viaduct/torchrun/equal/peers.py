@@ -19,7 +19,10 @@ class Peers:
         self._answers: dict[int, dict[int, Any]] = {}
 
     def serve(self, called: Functions, sent: Functions) -> None:
-        """Each call gets a thread. What is sent runs in its sender's order, and must not wait."""
+        """Serves these functions.
+
+        Each call gets a thread. What is sent runs in its sender's order, and must not wait.
+        """
         def call(sender: int, ticket: int, name: str, *arguments: Any) -> None:
             self.spawn(lambda: self.send([sender], "answer", ticket, called[name](*arguments)))
 
@@ -27,7 +30,7 @@ class Peers:
         self._wires.listen(KEY, {**sent, **own})
 
     def send(self, ranks: Sequence[int], name: str, *arguments: Any) -> None:
-        """Those ranks call sent[name](this rank, *arguments)."""
+        """Lets those ranks call sent[name](this rank, *arguments)."""
         self._wires.send(ranks, KEY, name, *arguments)
 
     def _take(self, sender: int, ticket: int, result: Any) -> None:
@@ -36,7 +39,7 @@ class Peers:
             self._answered.notify_all()
 
     def start(self, ranks: Sequence[int], name: str, *arguments: Any) -> Callable[[], list[Any]]:
-        """Returns a function that waits for their results."""
+        """Starts a call at those ranks, and returns a function that waits for their results."""
         ticket = next(self._tickets)
         answers = self._answers[ticket] = {}
         self.send(ranks, "call", ticket, name, *arguments)
@@ -48,7 +51,7 @@ class Peers:
         return results
 
     def call_all(self, ranks: Sequence[int], name: str, *arguments: Any) -> list[Any]:
-        """Returns their results. All that they have sent this rank before has arrived by then."""
+        """Calls those ranks for their results. All that they sent before has arrived by then."""
         return self.start(ranks, name, *arguments)()
 
     def call(self, rank: int, name: str, *arguments: Any) -> Any:

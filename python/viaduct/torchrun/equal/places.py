@@ -64,7 +64,10 @@ def _links(folder: str, depth: int) -> Iterator[str]:
 class Places:
     def __init__(self, argv: Sequence[str], saves: str | None, local: Sequence[str],
                  environ: Mapping[str, str], own_folders: Sequence[str] = ()) -> None:
-        """saves: checkpoint.folder. local: worker.local. own_folders: those of Viaduct."""
+        """Finds the roots, and the kind of each folder.
+
+        saves: checkpoint.folder. local: worker.local. own_folders: those of Viaduct.
+        """
         self.work, self._home = os.getcwd(), os.path.expanduser("~")
         self._saves = set(_forms(saves) if saves else ())
         self.values = arguments.values(argv, os.path.exists)
@@ -104,7 +107,7 @@ class Places:
                 self._names.setdefault(path, []).append(name)
 
     def _is_path(self, word: str) -> bool:
-        """A word such as `org/model` is none, unless there is such a folder."""
+        """Returns whether a word is a path. `org/model` is none, unless there is such a folder."""
         return bool(word) and (
             word.startswith(("/", "./", "../", "~/")) or "://" in word or os.path.lexists(word)
             or os.path.isdir(os.path.dirname(word.partition("*")[0]))
@@ -136,7 +139,7 @@ class Places:
         return self._kind_of_folder(folder)
 
     def true_kind(self, path: str) -> int:
-        """Also follows links, and knows installed software by its folders. That takes longer."""
+        """Is a slower kind() that follows links, and knows installed software by its folders."""
         real = os.path.realpath(path)
         if not self._left_out.isdisjoint(above(real)):
             return IGNORED
@@ -156,11 +159,11 @@ class Places:
         return path.removeprefix(f"{self.work}/")
 
     def is_root(self, path: str) -> bool:
-        """Tells whether its counterpart may be another one than that of its neighbours."""
+        """Returns whether its counterpart may lie elsewhere than those of its neighbours."""
         return path in self._names or path in self._links
 
     def is_searched(self, folder: str) -> bool:
-        """Python lists such a folder to find modules."""
+        """Returns whether Python lists that folder to find modules."""
         return any(name in (WORK, SCRIPT) or name.startswith("imports ")
                    for name in self._names.get(folder, ())) or (
                        os.path.exists(f"{folder}/__init__.py"))
@@ -195,6 +198,6 @@ class Places:
 
 
 def existing(paths: Sequence[str], exists: Callable[[str], bool]) -> list[str]:
-    """Of what Places.at() has given: all best paths that exist, or else the first other one."""
+    """Returns all best paths of Places.at() that exist, or else the first other one that does."""
     gap = paths.index("")
     return [*filter(exists, paths[:gap])] or [*filter(exists, paths[gap + 1:])][:1]

@@ -44,7 +44,7 @@ def encode(probe: Probe) -> bytes:
 
 
 def decode(data: bytes | bytearray) -> Probe:
-    """Raises ValueError."""
+    """Parses a probe. Raises ValueError."""
     try:
         probe = Probe(*json.loads(data[:URGENT_BYTES_MAX]))
     except (TypeError, RecursionError):
@@ -57,7 +57,7 @@ def decode(data: bytes | bytearray) -> Probe:
 
 
 def _have_equal_gradients(a: Probe, b: Probe) -> bool:
-    """Up to a factor, because the sites may clip differently."""
+    """Compares the gradients up to a factor, because the sites may clip differently."""
     one, other = (math.hypot(*each.gradients) or math.nan for each in (a, b))
     return len(a.gradients) == len(b.gradients) and all(
         math.isclose(x / one, y / other, rel_tol=4 * max(a.epsilon, b.epsilon, 1e-7))
@@ -72,7 +72,7 @@ def _are_replicas(a: Probe, b: Probe) -> bool:
 
 
 def _are_stages(a: Probe, b: Probe) -> bool:
-    """Tensors of equal shapes with other gradients belong to other parts of the model."""
+    """Returns whether they are other parts of the model: equal shapes with other gradients."""
     return a.part == b.part and any(a.gradients) and not _have_equal_gradients(a, b)
 
 

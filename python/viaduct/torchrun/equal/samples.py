@@ -31,7 +31,7 @@ def choose(tensors: Sequence[torch.Tensor], number: int) -> list[torch.Tensor]:
 
 
 class Samples:
-    """Raises RuntimeError or ValueError for tensors that cannot be read."""
+    """Samples of tensors for a probe. Raises RuntimeError or ValueError if they cannot be read."""
 
     @torch.no_grad()
     def __init__(self, probe: Probe, weights: Sequence[torch.Tensor],

@@ -36,11 +36,11 @@ def _is_open(path: str) -> bool:
 
 
 class Sites:
-    """One in each parent. Only a site's first parent has a disk and a comparison."""
+    """A parent's part in comparing the sites. Only a site's first has a disk and a comparison."""
 
     def __init__(self, place: Place, peers: Peers, places: Places, pins: Pins,
                  traces: Sequence[Files], notice: Notice, is_own_loop: bool = False) -> None:
-        """traces: of this parent's programs. notice: does not return if it stops the run.
+        """Begins to serve. traces: of this parent's programs. notice: blocks if it stops the run.
 
         is_own_loop: each site may have its own arguments, and may make its own data.
         """
@@ -145,7 +145,7 @@ class Sites:
         return [self._place.sites[site].name for site in sorted(sites)]
 
     def _arguments(self) -> dict[str, str]:
-        """A word may be a secret."""
+        """Returns digests of the arguments, or word_for() of a path. A word may be a secret."""
         digest, places = self._digests.result().of_text, self._places
         return {name: arguments.word_for(value) if name in places.path_values else digest(value)
                 for name, value in places.values.items()}
@@ -158,7 +158,7 @@ class Sites:
         self._peers.call(0, "tell", kind, text)
 
     def _tell_once(self, kind: str, text: str) -> None:
-        """Both sites of a pair may find a difference. After a stop, each caller waits."""
+        """Tells each kind once, as both sites of a pair may find it. After a stop, callers wait."""
         with self._telling:
             if kind not in self._told:
                 self._told.add(kind)
@@ -189,7 +189,7 @@ class Sites:
         self._peers.call(0, "length", self._place.site, key, where, length)
 
     def settle(self, is_end: bool) -> None:
-        """Returns when all sites have compared their reads so far, and never after a stop."""
+        """Lets all sites compare their reads so far. It never returns after a stop."""
         self._peers.call_all(self._firsts, "gather")
         self._peers.call_all(self._firsts, "settle", is_end)
 
@@ -206,7 +206,7 @@ class Sites:
                 comparison.compare_made()
 
     def likely_cause(self, output: str) -> str:
-        """For a program that has failed. A file that differs stops the run meanwhile."""
+        """Explains a program's failure. A file that differs stops the run meanwhile."""
         misses: list[Sequence[str]] = []
 
         def ask() -> None:

@@ -31,7 +31,7 @@ def encode(use: str, time_ns: int, path: str, is_relative: bool = False) -> str:
 
 
 def stamp_of(path: str) -> int:
-    """Tells a file from its successor, and from that of another disk. 0 if it is missing."""
+    """Returns a stamp that tells a file from its successor and another disk's. 0: it is missing."""
     try:
         status = os.stat(path)
     except OSError:
@@ -64,7 +64,7 @@ def _hash_of_read(path: str) -> int:
 
 class Trace:
     def __init__(self, files: Files, give: Callable[[str], None]) -> None:
-        """give: gets the new records at each pump()."""
+        """Opens the trace's files. give: gets the new records at each pump()."""
         self._give, self._lock = give, threading.Lock()
         self._log, self._offset = os.open(files.log, os.O_RDONLY), 0
         with open(files.seen, "r+b") as file:
@@ -72,7 +72,7 @@ class Trace:
         self._watched: dict[str, tuple[int, int]] = {}      # the hash, and the last time given
 
     def watch(self, paths: Iterable[str]) -> None:
-        """From now on, each pump gives the last read of these paths, and not only the first."""
+        """Lets each later pump give the last read of these paths, and not only the first."""
         for path in paths:
             if len(self._watched) < WATCHED_MAX:
                 self._watched.setdefault(path, (_hash_of_read(path), 0))

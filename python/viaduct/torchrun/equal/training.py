@@ -22,7 +22,7 @@ OF_MACHINE = ("foreach", "fused", "capturable")
 
 
 def _settings(optimizer: Any, is_first: bool) -> dict[str, str]:
-    """Later steps give only the rate, because some optimizers keep statistics in their groups."""
+    """Returns the settings. Later steps give only the rate, because groups may hold statistics."""
     keys = ["lr", *getattr(optimizer, "defaults", ())] if is_first else ["lr"]
     groups = [{key: group[key] for key in keys if key in group and key not in OF_MACHINE
                and getattr(group[key], "is_cpu", True)} for group in optimizer.param_groups]
@@ -46,7 +46,7 @@ class Training(Observer):
         self._sums += 1
 
     def _name(self, optimizer: Any) -> str:
-        """Leaves out vectors, whose lengths differ between the ranks of FSDP 1 and ZeRO."""
+        """Names an optimizer by its shapes, but no vectors: FSDP 1 and ZeRO vary those by rank."""
         shapes = label([[tuple(each.shape) for each in group["params"]
                          if not torch.nn.parameter.is_lazy(each) and each.dim() > 1]
                         for group in optimizer.param_groups])

@@ -48,14 +48,14 @@ def _end(error: Exception) -> None:
 
 
 def _end_with(rank_pid: int) -> None:
-    """The rank's forks keep the input open."""
+    """Ends this process with the rank. The input cannot tell, as the rank's forks keep it open."""
     while os.getppid() == rank_pid:
         time.sleep(LOOK_S)
     os._exit(0)
 
 
 def places_of(argv: Sequence[str], local: Sequence[str], environ: Mapping[str, str]) -> Places:
-    """The sites of an own loop may have settings of their own, such as a batch size."""
+    """Returns an own loop's places without its settings: each site may have its own batch size."""
     run = os.path.abspath(environ["VIADUCT_RUN"])
     words = [argv[0], *(word for word in argv[1:] if not arguments.holds_settings(word))]
     own = [environ.get("VIADUCT_SHM_DIR") or "/dev/shm", environ.get("VIADUCT_NODE_FILES", "")]

@@ -31,7 +31,7 @@ def base_name(folder: Path) -> str | None:
 
 
 def part_of(config: Any, trained: Pretrained) -> Any:
-    """The program may have loaded only the language model of one that also reads images."""
+    """Finds the part of a config that trained, such as the language model without the vision."""
     parts = [config, *(getattr(config, name, None) for name in getattr(config, "sub_configs", ()))]
     return next((each for each in parts if each is not None
                  and each.model_type == trained.config.get("model_type")), config)
@@ -45,7 +45,7 @@ def _as_trained(config: Any, trained: Pretrained) -> Any:
 
 
 def _as_saved(config: Any, saved: Mapping[str, torch.Tensor]) -> Any:
-    """Without a record, the save still shows the numbers of classes and of tokens."""
+    """Sets the numbers of classes and of tokens, which the save shows even without a record."""
     for key, tensor in saved.items():
         if HEAD.search(key):
             config.num_labels = len(tensor)
@@ -56,7 +56,7 @@ def _as_saved(config: Any, saved: Mapping[str, torch.Tensor]) -> Any:
 
 def _base(folder: Path, saved: Mapping[str, torch.Tensor],
           trained: Pretrained | None, stored: Path | None) -> tuple[Any, set[str]]:
-    """Also returns the weights that the base's files lack, or have in another shape."""
+    """Loads the base model, and names the weights that its files lack or have in another shape."""
     import transformers
     name = stored or base_name(folder)
     if not name:
@@ -84,7 +84,7 @@ def _base(folder: Path, saved: Mapping[str, torch.Tensor],
 
 
 def _from_save(model: Any, saved: Mapping[str, torch.Tensor], adapter: str) -> set[str]:
-    """The names of the model's tensors that the save has filled. PEFT saves them under others."""
+    """Names the model's tensors that the save has filled. PEFT saves them under other names."""
     own = model.state_dict(keep_vars=True)
     keys = set(map(matching.unwrapped, saved))
 
@@ -100,7 +100,7 @@ def _from_save(model: Any, saved: Mapping[str, torch.Tensor], adapter: str) -> s
 
 def load(base: Any, weights: Path, comparison: Comparison,
          stored: Path | None = None) -> torch.nn.Module:
-    """base: that of export.script, if any. stored: the folder of its files, if that is known."""
+    """Loads an adapter. base: that of export.script, if any. stored: its folder, if known."""
     import peft
     saved, (adapter, trained), is_built = load_file(str(weights)), comparison.base, base is None
     base, unset = _base(weights.parent, saved, trained, stored) if is_built else (base, set())

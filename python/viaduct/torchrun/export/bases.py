@@ -25,7 +25,7 @@ OF_REPLICATION = "num_hidden_layers", "layer_types"
 
 
 def _on_disk(said: dict[str, Any]) -> Path | None:
-    """The folder of the base's files. The export downloads nothing for a comparison."""
+    """Finds the folder of the base's files. The export downloads nothing for a comparison."""
     name = said.get("base_model_name_or_path")
     if not isinstance(name, str) or not all(
             map(importlib.util.find_spec, ("torch", "transformers", "peft"))):
@@ -40,7 +40,7 @@ def _on_disk(said: dict[str, Any]) -> Path | None:
 
 
 def _stored(weights: Path, comparison: Comparison) -> tuple[dict[str, Any], Path, Any] | None:
-    """The adapter's settings, and the base's folder and configuration. None: not to be compared."""
+    """Returns the adapter's settings, and the base's folder and config. None: no comparison."""
     said = json.loads(weights.with_name("adapter_config.json").read_bytes())
     if (trained := comparison.base.pretrained) and (folder := _on_disk(said)):
         import transformers
@@ -84,7 +84,7 @@ def compare(weights: Path, comparison: Comparison, is_loaded: bool = False) -> N
 
 
 def add_settings(weights: Path, comparison: Comparison, into: Path) -> None:
-    """PEFT saves no stop token and no names of classes, so they go beside the adapter."""
+    """Writes settings beside the adapter, as PEFT saves no stop token and no names of classes."""
     if not (stored := _stored(weights, comparison)) or not (trained := comparison.base.pretrained):
         return
     (folder := into / EXTRAS / FOLDER).mkdir(parents=True, exist_ok=True)

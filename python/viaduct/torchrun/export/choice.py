@@ -38,7 +38,7 @@ UNREAD_MODEL = re.compile(r".*\.(onnx|keras|gguf|tflite|torchscript|pt2|pte)|"
 
 
 class NoModel(ExportError):
-    """A later save may still have one."""
+    """The copy has no model. A later save may still have one."""
 
 
 class Written(NamedTuple):
@@ -48,7 +48,7 @@ class Written(NamedTuple):
 
 
 def is_part(path: str, of: str) -> bool:
-    """Whether the file is one of the further files of the save that begins with the file `of`."""
+    """Returns whether the file is a further file of the save that begins with the file `of`."""
     (folder, name), (its_folder, first) = posixpath.split(path), posixpath.split(of)
     if folder != its_folder:
         return False
@@ -66,7 +66,7 @@ def has_parts(path: str) -> bool:
 
 
 def shows_whole(path: str, files: Collection[str], ranks: int) -> bool:
-    """Whether a missing file of this save would be seen. ranks: of the run.
+    """Returns whether a missing file of this save would be seen. ranks: of the run.
 
     If each rank has written by itself, no file lists the others, and a rank may have had nothing
     to write. Then only a file from each rank shows that none is missing.
@@ -126,14 +126,14 @@ def _listed(paths: list[str], most: int = 4) -> str:
 
 
 def counted(names: list[str], letters: int = 300) -> str:
-    """As many of the names as fit, and the number of the others."""
+    """Lists as many of the names as fit, and the number of the others."""
     sizes = itertools.accumulate(len(name) + 2 for name in names)
     shown = [name for name, size in zip(names, sizes) if size <= letters]
     return ", ".join(shown + [f"and {len(names) - len(shown)} more"] * (shown != names))
 
 
 def _rank(each: Saved) -> tuple[int, bool, int]:
-    """A final save lies above the numbered ones, or beside them under a name without a number."""
+    """Returns a sort key. A final save lies above the numbered ones, or beside them unnumbered."""
     numbered = bool(re.search(r"(checkpoint|ckpt|step|epoch|iter)\D?\d", each.path))
     return each.written.step, not numbered, -each.path.count("/")
 
@@ -162,7 +162,7 @@ def _further_modules(saved: Saved, files: Mapping[str, Written]) -> list[str]:
 
 
 def _split(named: str | None, files: Mapping[str, Written]) -> tuple[str | None, str | None]:
-    """Of PATH, PATH:ENTRY or :ENTRY. A file's own name may have a colon."""
+    """Splits PATH, PATH:ENTRY or :ENTRY. A file's own name may have a colon."""
     if named is None:
         return None, None
     whole = posixpath.normpath(named)
@@ -181,7 +181,7 @@ def _pickled(path: str, files: Mapping[str, Written]) -> Saved:
 
 
 def _newest_with_weights(found: list[Saved], has_weights: Callable[[str], bool]) -> list[Saved]:
-    """All models of the newest step, with the preferred path first. Opens no older file."""
+    """Returns all models of the newest step, the preferred path first. Opens no older file."""
     found = sorted(found, key=lambda each: each.written, reverse=True)
     for _, of_step in itertools.groupby(found, lambda each: each.written.step):
         models: dict[str, Saved] = {}
@@ -195,7 +195,10 @@ def _newest_with_weights(found: list[Saved], has_weights: Callable[[str], bool])
 
 
 def _is_trained(each: Saved, has_steps: bool) -> bool:
-    """The content of a pickle tells a model from an optimizer. That of safetensors does not."""
+    """Returns whether the save may be the trained model.
+
+    The content of a pickle tells a model from an optimizer. That of safetensors does not.
+    """
     return bool(each.written.step or not has_steps) and (
         each.is_pickled or not NO_MODEL.search(posixpath.basename(each.path)))
 
@@ -208,7 +211,7 @@ def _safetensors(files: Mapping[str, Written]) -> list[Saved]:
 
 
 def _of_pair(found: list[Saved], names_base: Callable[[Saved], bool]) -> list[Saved]:
-    """Of an adapter and a whole model, which may be the merged one or a copy of the base.
+    """Chooses between an adapter and a whole model, which may be merged or a copy of the base.
 
     The adapter is the trained model in both cases, but only with its base.
     """
@@ -228,10 +231,11 @@ def choose(files: Mapping[str, Written], named: str | None, has_steps: bool,
            has_weights: Callable[[str], bool] = lambda path: False,
            are_equal: Callable[[str, str], bool] = lambda one, other: False,
            names_base: Callable[[Saved], bool] = lambda adapter: True) -> Saved:
-    """Safetensors come first, and only without them does has_weights look into other files.
+    """Chooses the save to export.
 
-    named: the user's choice of a file or a folder. has_steps: the run has counted some.
-    are_equal: whether two files have the same weights, as the last and the best save often do.
+    Safetensors come first, and only without them does has_weights look into other files. named: the
+    user's choice of a file or a folder. has_steps: the run has counted some. are_equal: whether two
+    files have the same weights, as the last and the best save often do.
     """
     path, entry = _split(named, files)
 
@@ -271,14 +275,14 @@ def choose(files: Mapping[str, Written], named: str | None, has_steps: bool,
 
 
 def _choices(saved: Saved, fitting: list[str]) -> str:
-    """Without a path they also hold for later saves."""
+    """Words the choices of `weights`. Without a path they also hold for later saves."""
     listed = _listed([f"'{saved.named_path}:{each}'" for each in fitting], 8)
     example = f'{{"weights": "{saved.named_path}:{min(fitting)}"}}'
     return f"one of {listed}, as in {example}" if fitting[1:] else example
 
 
 def _proposal(saved: Saved, found: Collection[groups.Group], own: entries.Layout) -> str:
-    """It names only entries that load."""
+    """Proposes what export.script should return. It names only entries that load."""
     if fitting := entries.loadable(found, own):
         return f"Let export.script return {_choices(saved, fitting)}"
     return ("No entry has the names and shapes of the model of export.script" if own.shapes else
@@ -287,7 +291,7 @@ def _proposal(saved: Saved, found: Collection[groups.Group], own: entries.Layout
 
 def choose_entry(saved: Saved, found: Collection[groups.Group], own: entries.Layout,
                  beside: Collection[groups.Group] = ()) -> dict[str, Tensor]:
-    """The weights inside a save, under the model's names. beside: see entries.weights_at."""
+    """Returns a save's weights, under the model's names. beside: see entries.weights_at."""
     models = groups.candidates(found) if saved.is_pickled or len(found) > 1 else list(found)
     if saved.entry is None and len(models) != 1:
         what = f"several models, in {_listed([each.entry or 'its top' for each in models], 8)}"
@@ -313,9 +317,10 @@ def choose_entry(saved: Saved, found: Collection[groups.Group], own: entries.Lay
 def other_part(saved: Saved, files: Mapping[str, Written],
                groups_of: Callable[[str], Collection[groups.Group]],
                are_equal: Callable[[str, str], bool]) -> str | None:
-    """A file that may have another rank's part of the model. Its path differs only in numbers.
+    """Finds a file that may have another rank's part of the model.
 
-    The saves of a series have equal shapes, and those of replicas have equal weights too.
+    Its path differs only in numbers. The saves of a series have equal shapes, and those of replicas
+    have equal weights too.
     """
     def shapes(path: str) -> list[dict[str, tuple[int, ...]]]:
         return [{name: each.shape for name, each in group.tensors.items()}
@@ -337,7 +342,7 @@ def other_part(saved: Saved, files: Mapping[str, Written],
 
 
 def left_out(saved: Saved, files: Mapping[str, Written]) -> list[str]:
-    """The files beside the weights, except for the trainer's own and for earlier saves."""
+    """Lists the files beside the weights, except for the trainer's own and for earlier saves."""
     def is_earlier(path: str) -> bool:      # at the same step, the number may be a rank
         return files[path].step < saved.written.step and (
             re.sub(r"\d+", "0", path) == re.sub(r"\d+", "0", saved.path))
@@ -352,7 +357,7 @@ def left_out(saved: Saved, files: Mapping[str, Written]) -> list[str]:
 
 
 def named_files(named: Collection[str], files: Collection[str]) -> list[str]:
-    """named: `files` of export(). A folder stands for all files in it."""
+    """Lists the files that `files` of export() names. A folder stands for all files in it."""
     found = []
     for name in named:
         path = posixpath.normpath(name)

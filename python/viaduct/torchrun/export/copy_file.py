@@ -28,7 +28,7 @@ class Decrypter:
 
 
 class CopyFile(io.RawIOBase):
-    """Each piece is compared with its hash before the first of its bytes is given."""
+    """A file of a copy. It compares each piece with its hash before it gives any of its bytes."""
 
     def __init__(self, copy: stored.Copy, digest: str, decrypter: Decrypter) -> None:
         self._copy, self._pieces, self._decrypter = copy, copy.pieces(digest), decrypter

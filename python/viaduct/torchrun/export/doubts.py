@@ -25,7 +25,7 @@ def _other_model(saved: choice.Saved, model: Any, source: Source, read: list[str
 
 def settled(source: Source, options: dict[str, Any], has_steps: bool,
             read: list[str]) -> choice.Saved:
-    """The save to export. options: of export(). read: the saves that export() has opened."""
+    """Chooses the save to export. options: of export(). read: the saves that it has opened."""
     named, model = options.get("weights"), options.get("model")
     saved = source.choose(named, has_steps, () if model is None else model.state_dict())
     if named is None and (other := _other_model(saved, model, source, read)):
@@ -47,7 +47,7 @@ def settled(source: Source, options: dict[str, Any], has_steps: bool,
 
 
 def whole_weights(source: Source, saved: choice.Saved, options: dict[str, Any]) -> Weights:
-    """The files, the given model or the record must show that the save has all its parts."""
+    """Returns the weights, if the files, the given model or the record show that they are whole."""
     weights = source.weights(saved, entries.layout_of(options.get("model")))
     if "model" not in options and not source.shows_whole(saved):
         comparison = Comparison.of(source.copy, saved, options)

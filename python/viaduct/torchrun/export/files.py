@@ -53,7 +53,7 @@ def unpack_extras(saved: Saved, extras: Mapping[str, Tensor], weights: Path) -> 
 
 
 def unpack_named(source: Source, paths: Collection[str], weights: Path) -> None:
-    """They keep their paths, below the folder of the extras."""
+    """Unpacks these files, with their paths, below the folder of the extras."""
     if VALUES in paths and (weights.with_name(EXTRAS) / VALUES).exists():
         raise ExportError(f"`files` of export.script names {VALUES}, which is the export's own")
     if paths:
@@ -62,7 +62,7 @@ def unpack_named(source: Source, paths: Collection[str], weights: Path) -> None:
 
 
 def add_extras(weights: Path, top: Path, answer: Mapping[str, Any]) -> None:
-    """The folder of each model in the answer gets them, since each may be served by itself."""
+    """Copies the extras to each model of the answer, since each may be served by itself."""
     extras, names = weights.with_name(EXTRAS), {each["folder"] for each in answer.get("models", ())}
     for folder in filter(Path.is_dir, (top / name for name in {"float", *names})):
         for path in filter(Path.is_file, extras.rglob("*")):

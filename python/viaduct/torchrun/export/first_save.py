@@ -38,7 +38,7 @@ PR_SET_PDEATHSIG = 1
 
 
 class Look:
-    """In the parent. tell(text) sends the notice."""
+    """Checks the export's prospects from the parent. tell(text) sends the notice."""
 
     def __init__(self, tell: Callable[[str], None]) -> None:
         torchrun = json.loads(os.environ.get("VIADUCT_LOOP", "{}")).get("torchrun", {})
@@ -51,7 +51,7 @@ class Look:
                                                     os.environ.get("VIADUCT_RUN", ""))
 
     def at_site(self) -> None:
-        """Each site needs more for a recovery run. The trial has seen only the first machine."""
+        """Tells what this site lacks for a recovery run. The trial saw only the first machine."""
         if self._site_is_due and os.environ.get(shrinking.VARIABLE):
             self._site_is_due = False
             lacks, file = shrinking.from_environment().missing(), self._wishes["file"]
@@ -95,7 +95,7 @@ def _options(wishes: dict[str, Any]) -> dict[str, Any]:
 
 
 def _described(source: Any, saved: Any) -> Any:
-    """The model of transformers that the files beside the weights describe, without storage."""
+    """Builds the model of transformers that the save's files describe, without storage."""
     import torch
     import transformers
 
@@ -153,7 +153,7 @@ def _try(source: Any, options: dict[str, Any], formats: list[str]) -> None:
 
 
 def problem(folder: str, wishes: dict[str, Any]) -> str | None:
-    """Empty if none is known. None if the copy has no save yet."""
+    """Returns why the export would fail. Empty if no cause is known. None: there is no save yet."""
     from ...compress.needs import ExportError
     from . import choice, own_loading
     from .source import Source
@@ -188,7 +188,7 @@ def problem(folder: str, wishes: dict[str, Any]) -> str | None:
 
 
 def problem_unless_pruned(folder: str, wishes: dict[str, Any]) -> str | None:
-    """None also if the copy has lost files meanwhile, since any failure may come from that."""
+    """Calls problem(), but gives None for a failure of a copy that has lost files meanwhile."""
     paths: list[Path] = []
 
     def is_whole() -> bool:

@@ -28,7 +28,7 @@ PAGED_BYTES = 1 << 20
 
 
 def _fill(model: torch.nn.Module, tensors: Mapping[str, torch.Tensor]) -> None:
-    """The program may have saved the model in DDP or compiled, and tied weights only once."""
+    """Loads the tensors. The model may have been in DDP or compiled, and tied weights come once."""
     own = model.state_dict(keep_vars=True)
     saved = {name if name in own else name.replace("_orig_mod.", "").removeprefix("module."): tensor
              for name, tensor in tensors.items()}
@@ -72,7 +72,7 @@ def try_shapes(model: torch.nn.Module, saved: Mapping[str, Tensor]) -> None:
 
 
 def class_name(config: dict[str, Any], has_modules: bool) -> str:
-    """Of a folder of transformers. has_modules: it has a modules.json."""
+    """Returns the class of a folder of transformers. has_modules: it has a modules.json."""
     if has_modules:
         raise ExportError("the model of sentence-transformers has further modules, such as its "
                           f"pooling, which the export would lose. {GIVE_MODEL}")
@@ -85,7 +85,7 @@ def class_name(config: dict[str, Any], has_modules: bool) -> str:
 
 def load(kind: str, weights: Path, given: torch.nn.Module | None,
          comparison: Comparison | None = None) -> torch.nn.Module:
-    """The model that trained. given: by export.script. For an adapter, it is the base model."""
+    """Loads the model that trained. given: by export.script; for an adapter, the base model."""
     comparison = comparison or Comparison([], Saved(weights.name, kind, Written(0, 0)))
     if kind == "adapter":
         return adapters.load(given, weights, comparison)
@@ -107,7 +107,7 @@ def _whole(kind: str, weights: Path, given: torch.nn.Module | None) -> torch.nn.
 
 
 def tokenizer_of(folder: Path) -> Any:
-    """The saved one, or else that of an adapter's base model. None if there is none."""
+    """Loads the saved tokenizer, or else that of an adapter's base model. None if there is none."""
     has_own, base = (folder / "tokenizer_config.json").exists(), adapters.base_name(folder)
     if not has_own and not base:
         return None

@@ -22,13 +22,13 @@ class Beside(NamedTuple):
 
 
 def is_entry(name: str) -> bool:
-    """Of a name in `files`."""
+    """Returns whether a name in `files` means an entry of the save."""
     return name.startswith(":")
 
 
 def _of_file(source: Source, path: str, own: extras.Shapes,
              in_save: Collection[str]) -> tuple[dict[str, Tensor], bool]:
-    """Its numbers for the export, and whether it may have further ones."""
+    """Returns a file's numbers for the export, and whether it may have further ones."""
     stem, suffix = posixpath.splitext(posixpath.basename(path))
     size_bytes, is_named = source.copy.entries[path].size_bytes, words.may_be_normalizer(stem)
     if size_bytes > NORMALIZER_BYTES_MAX:
@@ -60,9 +60,10 @@ def _chosen(saved: choice.Saved, doubtful: Mapping[str, Tensor], kept: Collectio
 
 def beside(source: Source, saved: choice.Saved, taken: Mapping[str, Tensor], own: extras.Shapes,
            options: Mapping[str, Any]) -> Beside:
-    """taken: the weights, unless export() has loaded them. own: the shapes of the model.
+    """Collects the numbers beside the weights that belong to the model.
 
-    A doubt ends the export, unless the user has decided with `files`.
+    taken: the weights, unless export() has loaded them. own: the shapes of the model. A doubt ends
+    the export, unless the user has decided with `files`.
     """
     found = source.groups_of(saved.path)
     (kept, rest, doubtful), in_save = extras.beside(found, taken, own), extras.whole_names(found)

@@ -24,7 +24,7 @@ DEFAULTS = ("export.script has parsed the command line, which lacks the argument
 
 @contextlib.contextmanager
 def without_ranks() -> Iterator[None]:
-    """The errors become ones that the trial knows to come again after the training."""
+    """Turns errors for lack of ranks into ones that the trial knows to recur after the training."""
     try:
         yield
     except (KeyError, ValueError, RuntimeError) as why:
@@ -49,7 +49,10 @@ def hidden_ranks() -> Iterator[None]:
 
 
 def _is_import_of_library(frame: FrameType) -> bool:
-    """Such code may copy the command line into a help text. A parser is a function."""
+    """Returns whether the frame is the import of a library.
+
+    Such code may copy the command line into a help text. A parser is a function.
+    """
     name = frame.f_globals.get("__package__") or ""
     folders = Path(frame.f_code.co_filename).parents
     depth = name.count(".") + bool(name)
@@ -58,7 +61,7 @@ def _is_import_of_library(frame: FrameType) -> bool:
 
 
 class _Arguments(list[str]):
-    """Parsers such as argparse and click begin with sys.argv[1:]."""
+    """A sys.argv that notes an empty read of [1:], with which argparse and click begin."""
 
     gave_none = False
 

@@ -44,7 +44,7 @@ def _held() -> Held:
 
 
 def tell() -> None:
-    """A notice, not a refusal: a program may convert its model only when it saves."""
+    """Warns if the export will fail. It is no refusal: a program may convert its model to save."""
     wishes = json.loads(os.environ.get("VIADUCT_LOOP", "{}")).get("torchrun", {}).get("export")
     if wishes and (text := lack(wishes["formats"].split(), wishes["script"], _held())):
         channel.notice("export_will_fail", f"the export will fail unless {text}.")

@@ -37,7 +37,7 @@ def opened_files() -> Iterator[set[str]]:
 
 
 def saves_among(opened: Collection[str], source: Source) -> list[str]:
-    """Where the folder is on this machine is not known here, so the ends of the paths decide."""
+    """Finds the saves among opened files by their paths' ends, as the folder's place is unknown."""
     ends: set[str] = set()
     for path in {*opened, *map(os.path.realpath, opened)}:
         parts = path.split("/")
@@ -54,7 +54,7 @@ def saves_among(opened: Collection[str], source: Source) -> list[str]:
 
 
 def origin(model: Any, paths: Collection[str], source: Source) -> str | None:
-    """The save that has the values of all the model's parameters, under whichever names."""
+    """Finds the save that has the values of all the model's parameters, under whichever names."""
     import torch
 
     def digest(tensor: torch.Tensor) -> bytes:

@@ -30,7 +30,7 @@ SEARCHES_MAX = 64       # a program may make an optimizer in each step
 
 
 class Recorder:
-    """store(data) gets the rank's record after each change."""
+    """Records the models of one rank. store(data) gets the record after each change."""
 
     def __init__(self, rank: int, is_alone: bool, store: Callable[[bytes], None],
                  steps: Callable[[], int] = channel.steps) -> None:
@@ -45,7 +45,7 @@ class Recorder:
         self._is_off = False
 
     def before_step(self, optimizer: Any) -> None:
-        """optimizer: None if the program updates its weights by hand."""
+        """Searches a new optimizer's models. None: the program updates its weights by hand."""
         if self._searches if optimizer is None else id(optimizer) in self._optimizers:
             return
         if not self._searches:
@@ -63,7 +63,7 @@ class Recorder:
             self._step = -1     # this step is still to come
 
     def at_save(self, is_new: bool = False) -> None:
-        """is_new: the program is about to write weights, which it may just have changed."""
+        """Records the models. is_new: weights that may just have changed will be written now."""
         if self._searches and (is_new or self._step != self._steps()):
             self._guarded(self._look)
 
@@ -104,7 +104,7 @@ class Recorder:
         self._looks, self._marks = looks, marks
 
     def watch_merges(self) -> None:
-        """The first merge may come before the first step."""
+        """Watches PEFT's merges, the first of which may come before the first step."""
         def noting(note: Callable[[Any], None]) -> Callable[..., Any]:
             def call(original: Callable[..., Any], tuner: Any, *more: Any, **keywords: Any) -> Any:
                 with contextlib.suppress(Exception):    # the export then sees changed weights
@@ -117,7 +117,7 @@ class Recorder:
         patches.wrap(f"{_TUNER}.unmerge_adapter", noting(merges.before_unmerge), optional=True)
 
     def watch_writers(self, is_inside: Callable[[object], object]) -> None:
-        """is_inside(path): whether that lies in checkpoint.folder."""
+        """Records before weights are written. is_inside(path): it lies in checkpoint.folder."""
         def before(target: object) -> None:
             path = target if isinstance(target, (str, os.PathLike)) else getattr(target, "name", 0)
             if not isinstance(path, (str, os.PathLike)):    # Lightning writes into memory first

@@ -11,7 +11,10 @@ _WRITE_FILE, _REMOVE_OR_MAKE, _TRUNCATE = 1 << 1, 0x1FF0, 1 << 14
 
 
 def forbid_writes() -> bool:
-    """False if the kernel cannot. Call it before the first thread. Open files stay writable."""
+    """Forbids this process to change files, except open ones. Returns False if the kernel cannot.
+
+    Call it before the first thread.
+    """
     libc = ctypes.CDLL(None)
 
     def call(*arguments: int | bytes | None) -> int:

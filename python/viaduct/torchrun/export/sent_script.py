@@ -5,13 +5,13 @@ from pathlib import Path
 
 
 def has_received(program: str, *runs: str) -> bool:
-    """Whether this site has got its program from one of these runs (run/join/enrol.c)."""
+    """Returns whether this site has got its program from one of these runs (run/join/enrol.c)."""
     return any(Path(program).resolve().is_relative_to(Path(run, "script").resolve())
                for run in runs)
 
 
 def find(script: str, program: str, *runs: str) -> str:
-    """The copy from the first of these runs that has sent one, or else the path of the spec.
+    """Returns the copy from the first of these runs that has sent one, or else the spec's path.
 
     A copy lies below the program's folder, whose place at the first site is not known here.
     """

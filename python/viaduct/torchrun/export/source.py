@@ -85,7 +85,7 @@ class Source:
             return safe.decoded(self._open(path).read(NORMALIZER_BYTES_MAX))
 
     def settings(self, saved: choice.Saved, name: str) -> Any:
-        """A JSON file beside the weights."""
+        """Reads a JSON file beside the weights."""
         return self._json(posixpath.join(saved.folder, name))
 
     def verify(self, saved: choice.Saved) -> None:
@@ -95,7 +95,7 @@ class Source:
                 self._archives[saved.path].verify()
 
     def groups_of(self, path: str) -> list[groups.Group]:
-        """Empty for a file of another format. A damaged save is an error, and not passed over."""
+        """Returns a file's groups, or none for another format. A damaged save is an error."""
         if path not in self._groups:
             with naming(path):
                 self._groups[path] = self._read(path)
@@ -113,7 +113,7 @@ class Source:
         return all(one == other for one, other in itertools.zip_longest(*map(self._digests, paths)))
 
     def _digests(self, path: str) -> Iterator[tuple[object, ...]]:
-        """A final save often has only the weights of a checkpoint, and without its wrappers."""
+        """Yields digests of the weights alone, and without wrappers, as a final save has them."""
         models = groups.candidates(self.groups_of(path))
         for group in models:
             entry = group.entry if models[1:] else ""
@@ -129,7 +129,7 @@ class Source:
                    for each in self.files if saved.holds_weights(each))
 
     def choose(self, named: str | None, has_steps: bool, own: Collection[str] = ()) -> choice.Saved:
-        """own: the names of the model, if it is known."""
+        """Chooses the save to export. own: the names of the model, if it is known."""
         def has_weights(path: str) -> bool:
             return groups.has_model(self.groups_of(path), own) if named is None else (
                 self.has_tensors(path))
@@ -143,7 +143,7 @@ class Source:
         return choice.choose(files, named, has_steps, has_weights, self.are_equal, names_base)
 
     def numbers_in(self, path: str) -> list[groups.Group]:
-        """Also of the formats that hold no model."""
+        """Returns a file's groups of numbers, also for the formats that hold no model."""
         suffix = posixpath.splitext(path)[1]
         try:
             if suffix == ".json":
@@ -168,7 +168,7 @@ class Source:
         return False
 
     def later_model(self, saved: choice.Saved) -> str | None:
-        """A model of a later step: a pickle after safetensors, or one in an unread format."""
+        """Finds a later step's model: a pickle after safetensors, or one in an unread format."""
         later = {path: each for path, each in self.files.items()
                  if each.step > saved.written.step and not path.endswith(choice.SUFFIX)}
         with contextlib.suppress(ExportError):
@@ -180,7 +180,7 @@ class Source:
                      and not self.is_readable(path)), None)
 
     def stray_part(self, saved: choice.Saved) -> str | None:
-        """A file of a later save that lacks its index or its metadata."""
+        """Finds a file of a later save that lacks its index or its metadata."""
         later = [path for path, each in self.files.items() if each.step > saved.written.step
                  and (choice.SHARD.search(path) or path.endswith(distributed.SHARDS))]
         firsts = list(filter(choice.has_parts, self.files)) if later else []
@@ -192,7 +192,7 @@ class Source:
         return choice.shows_whole(saved.path, self.files, ranks)
 
     def _beside(self, saved: choice.Saved) -> str | None:
-        """For a file that has only an average: the trained weights of the same save."""
+        """Finds the trained weights of the same save, for a file that has only an average."""
         stem = posixpath.basename(saved.path).partition(".")[0]
         if saved.is_pickled and words.AVERAGE.search(f"{stem}.{saved.entry}"):
             others = {path: each for path, each in self.files.items() if path != saved.path

@@ -34,9 +34,10 @@ class Taken(NamedTuple):
 
 
 def options_of(script: str | None, program: str = "", first: Sequence[str] = ()) -> dict[str, Any]:
-    """The file is read before it runs, because it could be the training program.
+    """Runs export() of the script, and returns its checked options.
 
-    first: folders whose modules come before those beside the file.
+    The file is read before it runs, because it could be the training program. first: folders whose
+    modules come before those beside the file.
     """
     if script is None:
         return {}
@@ -69,7 +70,7 @@ def options_of(script: str | None, program: str = "", first: Sequence[str] = ())
 
 
 def _loaded(options: dict[str, Any], source: Source, paths: list[str]) -> choice.Saved:
-    """The origin of the weights that export() has loaded."""
+    """Finds the origin of the weights that export() has loaded."""
     if path := own_loading.origin(options["model"], paths, source):
         return choice.Saved(path, "bare", source.files[path])
     raise ExportError(own_loading.NO_MATCH.format(path=paths[0]))
@@ -148,7 +149,7 @@ def export_saved(request: dict[str, Any], options: dict[str, Any],
 
 
 def in_these_words(text: str) -> str:
-    """The errors of other modes name a call of their scripts."""
+    """Rewords an error for export.script. Those of other modes name a call of their scripts."""
     text = re.sub(r"run\.export\((\w+)=\.\.\.\)(?= (calls|must|gives) )", r"`\1` of export.script",
                   " ".join(text.split()))
     return re.sub(r"(before (the|its) loop: )?run\.export\(",
@@ -156,7 +157,7 @@ def in_these_words(text: str) -> str:
 
 
 def main(export: Export = export_saved, **changes: object) -> int:
-    """changes: of the request."""
+    """Runs the export, writes its answer, and returns the exit code. changes: of the request."""
     request = {**json.loads(Path(os.environ["VIADUCT_EXPORT_REQUEST"]).read_bytes()), **changes}
     options = None
     try:

@@ -52,14 +52,15 @@ def read(copy: stored.Copy) -> Iterator[record.Record]:
 
 
 class Comparison:
-    """uncompared: a sentence for the card, or nothing if all was compared.
+    """Compares an export with the record of the model that trained.
 
+    uncompared: a sentence for the card, or nothing if all was compared.
     has_all_shapes: of_shapes() has found each tensor of the model that trained.
     """
 
     def __init__(self, records: Collection[record.Record], saved: Saved,
                  options: Collection[str] = (), is_as_given: bool = False) -> None:
-        """options: the keys of export(). is_as_given: it has returned {"weights": False}."""
+        """Joins the records. options: export()'s keys. is_as_given: it gave {"weights": False}."""
         self._saved, self._is_as_given = saved, is_as_given
         self._is_chosen = "weights" in options or "model" in options
         self._states, self._parts = ranks.join(list(records), saved.written.step)
@@ -77,7 +78,7 @@ class Comparison:
 
     @property
     def numbers(self) -> int:
-        """Of the model that trained. A quantized weight counts as one of 4 bits."""
+        """Counts the numbers of the model that trained. A quantized weight is taken as 4 bits."""
         return sum(matching.numbers([each.shape]) * (1 + (each.role == record.PACKED))
                    for models in self._states[:1] for each in models[0].tensors.values())
 
@@ -87,7 +88,7 @@ class Comparison:
                    for models in self._states[:1] for each in models[0].tensors.values())
 
     def _take_adapter(self) -> None:
-        """The program may have merged it before a later save of that step."""
+        """Keeps the states with the adapter, which a later save of that step may have merged."""
         self._states = [found for models in self._states if (
             found := [each for each in models if matching.has_adapter(each)])] or self._states
         if self._states and matching.has_adapter(model := self._states[0][0]):
@@ -107,7 +108,7 @@ class Comparison:
 
     def _compare(self, shapes: Shapes, check: Callable[[list[record.Model]], str],
                  is_adapter: bool = False) -> None:
-        """check(models) returns what it has left out. Any state of the save's step will do."""
+        """Passes if any state of the save's step does. check(models) returns what it left out."""
         causes: list[Mismatch] = []
         with self.refusing():
             is_joined = matching.check_parts(self._parts, shapes, is_adapter, self._is_chosen)
@@ -130,7 +131,7 @@ class Comparison:
             say(f"nothing is compared with the model that trained: {causes[0]}")
 
     def of_files(self, weights: Path) -> None:
-        """For an export that only publishes the saved files."""
+        """Compares the saved files, for an export that only publishes them."""
         with weights.open("rb") as file:
             shapes = {name: tuple(each.shape) for name, each in
                       safetensors_header.decode(file.read).tensors.items()}
@@ -157,8 +158,9 @@ class Comparison:
 
     def of_module(self, module: Any, saved: Collection[str] | None = None,
                   is_built: bool = False) -> None:
-        """Gives it the recorded settings. saved: the tensors that come from the save, if not all.
+        """Compares a module, and gives it the recorded settings.
 
+        saved: the tensors that come from the save, if not all.
         is_built: the export has made it from `base`.
         """
         from ...common.record import comparing

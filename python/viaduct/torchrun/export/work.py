@@ -54,7 +54,7 @@ class OwnText:
             yield {"input_ids": tokens, "attention_mask": torch.ones_like(tokens)}
 
     def _draw(self, seed: int) -> torch.Tensor:
-        """Not by generate(), whose saved settings would narrow the distribution."""
+        """Draws a batch, but not by generate(), whose settings would narrow the distribution."""
         config, generator = self._model.config, torch.Generator().manual_seed(seed % 2**63)
         starts = [getattr(config, name, None) for name in ("bos_token_id", "eos_token_id")]
         start = next((each for each in starts if isinstance(each, int)
@@ -77,7 +77,7 @@ class OwnText:
 
 
 def _takes_all(loader: DataLoader[Any]) -> bool:
-    """Another sampler may select a part, such as the training's share of a split."""
+    """Returns whether the loader takes all samples. Another sampler may select one split."""
     return loader.batch_size is not None and type(loader.sampler) in (
         SequentialSampler, RandomSampler, DistributedSampler) and is_indexed(loader.dataset)
 
@@ -91,7 +91,7 @@ class _Stream(IterableDataset[Any]):
 
 
 def training_samples(options: dict[str, Any], seed: int, batch: int | None = None) -> Data:
-    """For the calibration, and for a gate without `eval`. batch: export.recover.batch."""
+    """Returns samples to calibrate, and for a gate without `eval`. batch: export.recover.batch."""
     key = next(each for each in ("calibration", "train", "eval") if each in options)
     data, size, collate = options[key], 1, None
     if key == "train" and isinstance(data, DataLoader) and _takes_all(data):
@@ -107,7 +107,7 @@ def training_samples(options: dict[str, Any], seed: int, batch: int | None = Non
 
 
 class SavedWork(Work):
-    """The model has its weights already, and stage.py publishes the saved files."""
+    """The work on a model that has its weights already. stage.py publishes the saved files."""
 
     def __init__(self, request: dict[str, Any], model: torch.nn.Module,
                  options: dict[str, Any]) -> None:
@@ -141,7 +141,7 @@ class SavedWork(Work):
 
 
 def _probe(model: Any) -> dict[str, torch.Tensor] | None:
-    """Random inputs for a model of transformers that reads only tokens, or only images."""
+    """Returns random inputs for a model of transformers that reads only tokens, or only images."""
     config, generator = model.config, torch.Generator().manual_seed(0)
     if model.main_input_name == "input_ids" and hasattr(config, "vocab_size"):
         tokens = torch.randint(config.vocab_size, (1, PROBE_TOKENS), generator=generator)
@@ -176,7 +176,7 @@ def _merge(model: torch.nn.Module, inner: Any) -> bool:
 
 
 def _unjudged(request: dict[str, Any], model: torch.nn.Module, tokenizer: Any) -> list[Any]:
-    """Without samples, only a folder with the same weights can be written."""
+    """Exports without samples, which allows only a folder with the same weights."""
     if not request["formats"]:
         return []
     inner, folder = pretrained.find(model), Path(request["dir"], "huggingface")
@@ -198,7 +198,7 @@ def _writes_text(model: torch.nn.Module) -> bool:
 
 
 def trial(request: dict[str, Any], options: dict[str, Any]) -> dict[str, Any]:
-    """With the model of export.script, before the program has saved weights or a tokenizer."""
+    """Tries the export on export.script's model, before weights or a tokenizer are saved."""
     model = options["model"].cpu().eval()
     if "tokenizer" not in options and _writes_text(model):
         request["formats"] = ["huggingface" if each == "gguf" else each
@@ -217,7 +217,7 @@ def copy_processors(saved: Path, into: Path) -> None:
 
 def export(request: dict[str, Any], options: dict[str, Any], kind: str, weights: Path,
            plain: dict[str, Any], comparison: Comparison | None = None) -> dict[str, Any]:
-    """plain: the answer for the saved files alone."""
+    """Loads and exports the model, and returns the answer. plain: that for the saved files."""
     model = models.load(kind, weights, options.get("model"), comparison).cpu().eval()
     if "tokenizer" not in options:
         options["tokenizer"] = models.tokenizer_of(weights.parent)

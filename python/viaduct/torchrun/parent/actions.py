@@ -26,7 +26,7 @@ class Wait(NamedTuple):
 
 
 class Probe(NamedTuple):
-    """The result says whether a parent gives no answer in that time, although it has not died."""
+    """Asks whether a parent gives no answer in that time, although it has not died."""
 
     seconds: float
 

@@ -69,7 +69,7 @@ def past_of(values: object) -> Past:
 
 
 def decode(data: bytes) -> Note:
-    """Raises ValueError."""
+    """Parses a site's note. Raises ValueError."""
     values = json.loads(data[:NOTE_BYTES])
     if not isinstance(values, list) or len(values) != len(Note._fields):
         raise ValueError("a site's note is no list of its fields")
@@ -83,17 +83,17 @@ def decode(data: bytes) -> Note:
 
 
 def stage_of(notes: Notes) -> int:
-    """That of the slowest site."""
+    """Returns the stage of the slowest site."""
     return min((note.stage for note in notes.values()), default=MEETS)
 
 
 def last_copy(notes: Notes) -> int | None:
-    """None: the run goes on. One site's word suffices, because it speaks for all ranks."""
+    """Returns the last copy, or None while the run goes on. One site speaks for all ranks."""
     return max((note.copy for note in notes.values() if note.stage == DONE), default=None)
 
 
 def answer(mine: Note, site: int, notes: Notes) -> Note:
-    """The next note of a site that has no start yet.
+    """Returns the next note of a site that has no start yet.
 
     A round may hold the note of a launch that has died since. So the sites meet until all of them
     do, and confirm that in one more round.
@@ -104,7 +104,7 @@ def answer(mine: Note, site: int, notes: Notes) -> Note:
 
 
 def start_of(notes: Notes, names: Sequence[str], site: int, launch: int) -> Start | None:
-    """The start in which this launch of a site takes part; the same in each of its rounds.
+    """Returns the start in which this launch of a site takes part, the same in all its rounds.
 
     Raises Refused if the ranks of the sites would choose different servers, and wait for ever.
     """

@@ -33,13 +33,13 @@ class Alarms:
         self._link.notice(kind, step, text or NONE)
 
     def repeat(self) -> None:
-        """A new coordinator knows no alarm, and an old one may know those of another start."""
+        """Repeats the alarms. A new coordinator has none; an old one may have another start's."""
         with self._lock:
             for kind, (step, text) in self._raised.items():
                 self._set(kind, step, text)
 
     def begin(self, label: Mapping[str, Any], path: str) -> None:
-        """label, path: of the save from which the program starts."""
+        """Raises an alarm if the save with this label and path, which is resumed, has NaN."""
         if path and "nan_step" in label:
             self._raised[NAN] = label["nan_step"], _since(label["nan_step"])
             self._link.notice(NAN_NOTICE, label["step"], (

@@ -25,7 +25,7 @@ class Calls:
         self.woken = threading.Event()      # at rank 0
 
     def serve(self, functions: Mapping[str, Callable[..., Any]]) -> None:
-        """Each call gets a thread, so a function may wait for the other parents."""
+        """Serves each call in a thread, so a function may wait for the other parents."""
         self._functions = {**functions, "echo": lambda: None}
         self._wires.listen(KEY, {"call": self._begin, "answer": self._take,
                                  "wake": lambda _sender: self.woken.set(),

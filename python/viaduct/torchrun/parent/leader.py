@@ -110,12 +110,15 @@ class Leader:
         return all(each.code is not None for each in self._states)
 
     def _is_finishing(self) -> bool:
-        """Whether the training is over. A signal would lose its last save, and the grace runs."""
+        """Returns whether the training is over.
+
+        A signal would lose its last save, and the grace runs.
+        """
         return any(each.has_trained for each in self._states) and not (
             self._have_ended() or self._has_failed() or self._can_save())
 
     def _loses_nothing(self) -> bool:
-        """Whether no rank has trained in this start.
+        """Returns whether no rank has trained in this start.
 
         A site that returns must not end a program whose steps Viaduct cannot see.
         """
@@ -132,7 +135,7 @@ class Leader:
             yield Notice("no_save_on_request", f"{what}, because {reason}")
 
     def run(self) -> Steps[None]:
-        """Returns when the program has finished or was ended, and all sites have its copy."""
+        """Leads until the program has finished or was ended, and all sites have its copy."""
         saved_s, copied, steps = self.facts.now_s, self.facts.copy_step, None
         has_offered = False
         while True:
@@ -203,7 +206,7 @@ class Leader:
         return target
 
     def _allowed_lead(self) -> float:
-        """In chances. The slowest site's rate is a mean, so a short stall lowers it only a bit."""
+        """Returns the allowed lead in chances, by a mean rate that a short stall barely lowers."""
         now_s, fewest = self.facts.now_s, min(each.chances for each in self._states)
         if self._slowest and self._slowest[-1][1] // LOOP_CHANCES != fewest // LOOP_CHANCES:
             self._slowest.clear()

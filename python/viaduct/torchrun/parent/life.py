@@ -191,7 +191,7 @@ class Parent:
         self._link.notice(kind, self._progress.first.step, text)
 
     def _notice_of_program(self, kind: str, text: str) -> None:
-        """Does not return if the notice stops the run, so the program cannot go on meanwhile."""
+        """Sends a notice. If that stops the run it never returns, so the program cannot go on."""
         self._notice(kind, text)
         if kind in self._settings["torchrun"]["stops"]:
             while not self._link_over.wait(REPEAT_S):

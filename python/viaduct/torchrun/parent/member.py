@@ -33,7 +33,7 @@ def _signal_note() -> tuple[int, ...]:
 class Member:
     def __init__(self, program: Program, counts: memoryview, folder: str,
                  saves: str | None, trusts_command: bool = False) -> None:
-        """folder: the parent's private one. saves: checkpoint.folder.
+        """Stands for one rank. folder: the parent's private one. saves: checkpoint.folder.
 
         trusts_command: only the exit code of the program's command counts.
         """
@@ -165,7 +165,7 @@ class Member:
         return number in words.WARNINGS and self._program.warn(number)
 
     def _terminate(self, was_warned: bool, opened: list[str]) -> list[str]:
-        """Returns those of these open files whose writer is a child, which the signal may kill."""
+        """Ends the program. Returns the open files whose writer is a child, which may be killed."""
         torn = [path for path, descriptor in writers.open_files(self._root, opened).items()
                 if self._program.is_child(int(descriptor.split("/")[2]))]
         is_recent = self.words[words.HANDLER] and (

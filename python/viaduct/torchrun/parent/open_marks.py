@@ -18,7 +18,7 @@ LOOK_S = written.GRACE_S / 4
 
 
 def _find_writers(reals: Collection[str]) -> dict[str, str]:
-    """Asks once for all paths, because on a disk without leases each call searches all of /proc."""
+    """Finds all writers at once, as on a disk without leases each call searches all of /proc."""
     if not reals:
         return {}
     root = Path(os.path.commonpath([os.path.dirname(real) for real in reals]))
@@ -28,7 +28,7 @@ def _find_writers(reals: Collection[str]) -> dict[str, str]:
 
 class OpenMarks:
     def __init__(self, marks: written.Marks, links: str) -> None:
-        """links: the folder in which the program names each file that it opens for writing."""
+        """Follows `links`, the folder in which the program names the files that it writes."""
         self._marks, self._links = marks, links
         self._writers: dict[str, str] = {}      # by real path: a descriptor in /proc, if known
 
@@ -40,7 +40,7 @@ class OpenMarks:
                 yield real
 
     def look(self) -> None:
-        """A new file has a fresh mark, and its open may be still to come. So it waits one round."""
+        """Renews the marks of open files. A new one waits a round, as its open may be to come."""
         known, self._writers = self._writers, dict.fromkeys(self._take_new(), "")
         known = {real: writer for real, writer in known.items() if real not in self._writers}
         found = {real: writer for real, writer in known.items()

@@ -27,7 +27,10 @@ KEEPER = "trap '' TERM INT HUP USR1 USR2; read line; rm -rf -- \"$1\"; kill -KIL
 
 class Program:
     def __init__(self, scratch: str, rank_name: Callable[[], int] = int) -> None:
-        """scratch: is removed when the parent ends. rank_name: of the process that trains, or 0."""
+        """Starts the keeper, which removes `scratch` when the parent ends.
+
+        rank_name: of the process that trains, or 0.
+        """
         self._rank_name = rank_name
         watched, self._lifeline = os.pipe()
         self._group = os.posix_spawn(       # busybox is a shell only under the name sh
@@ -43,7 +46,7 @@ class Program:
         self._tail = b""
 
     def run(self, argv: Sequence[str], env: Mapping[str, str], spare: Spare | None = None) -> int:
-        """Returns the exit code, or the negative number of a signal.
+        """Runs the program, and returns its exit code, or the negative number of a signal.
 
         spare: forks the program, if it can.
         """
@@ -80,7 +83,7 @@ class Program:
         return processes.pid_of(self._rank_name())
 
     def _groups(self) -> set[int]:
-        """Adds the group of a rank that has left the program's, as some containers make it do."""
+        """Returns the program's group, and the rank's if it has left that, as in a container."""
         rank = status_of(pid := self._rank_pid())
         is_own = rank and rank.group in (pid, *processes.starters_of(pid))
         return {self._group, rank.group} if rank and is_own else {self._group}
@@ -166,7 +169,7 @@ class Program:
                 os.killpg(group, number)
 
     def end(self, grace_s: float) -> None:
-        """SIGTERM, then SIGKILL. The output shows whether the child of a shell script lives."""
+        """Sends SIGTERM, then SIGKILL. The output shows whether a shell script's child lives."""
         with self._starting:
             has_ended, self._ends = self._ends, True
         if has_ended or not self._copier:

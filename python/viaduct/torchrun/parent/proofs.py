@@ -13,7 +13,7 @@ GOOD_CODES = 0, -signal.SIGTERM, 128 + signal.SIGTERM
 
 
 class State(NamedTuple):
-    """Of one rank, as its parent sees it."""
+    """The state of one rank, as its parent sees it."""
 
     steps: int = 0
     has_work: bool = False      # an end without a save would lose steps

@@ -33,7 +33,7 @@ def _recall() -> Past:
 
 
 def remember(past: Past) -> None:
-    """For the next start. If this fails, the other sites or the last round still know."""
+    """Stores it for the next start. If this fails, the other sites or the last round still know."""
     with contextlib.suppress(OSError):
         draft = _past_path().with_suffix(".new")
         draft.write_text(json.dumps(past))
@@ -65,7 +65,7 @@ def errors_of(start: int) -> list[int]:
 
 
 class Rounds:
-    """For one thread. The constructor blocks until the run has accepted this rank."""
+    """The rounds, for one thread. The constructor blocks until the run has accepted this rank."""
 
     def __init__(self, names: Sequence[str]) -> None:
         few = json.loads(os.environ["VIADUCT_LOOP"])["torchrun"].get("few_connections")
@@ -95,7 +95,10 @@ class Rounds:
         return agreement.start_of(self.notes, self._names, self.link.site, self._mine.launch)
 
     def meet(self, newest_copy: Sequence[int]) -> Start | None:
-        """newest_copy: its generation, round and step. None: an earlier start has finished."""
+        """Meets the other sites, and returns the start. None: an earlier start has finished.
+
+        newest_copy: its generation, round and step.
+        """
         generation, _, step = newest_copy
         first = self.link.generation - self.link.generation % LEADER_SPAN
         offered = step + (LEADER_OFFERS_OWN if 0 < first <= generation else 0)
@@ -112,7 +115,7 @@ class Rounds:
                            else Totals(step=max(self._mine.now.step, step)))
 
     def report(self, stage: int, now: Past, copy: int) -> None:
-        """One more round of the start, by a parent that leads."""
+        """Makes one more round of the start, in a parent that leads."""
         start = self._start()
         self._mine = self._mine._replace(stage=stage, now=now, copy=copy)
         self._give(Totals(step=now.step, last=stage == DONE))

@@ -33,7 +33,7 @@ _LOST_PEER = re.compile(r"WorldLost|Connection closed by peer|gloo.*(reset by pe
 
 
 def _of_rank(code: int, output: str) -> tuple[int, str]:
-    """Without the error of a launcher, which says only that its child has failed."""
+    """Strips a launcher's error from the code and output. It only says that its child failed."""
     before, traced, end = output.rpartition(_TRACEBACK)
     if not traced or "subprocess.CalledProcessError" not in end:
         return code, output
@@ -43,7 +43,7 @@ def _of_rank(code: int, output: str) -> tuple[int, str]:
 
 
 def cause(code: int, output: str) -> str:
-    """One line for the end of a program. code: negative for a signal."""
+    """Returns one line on the end of a program. code: negative for a signal."""
     code, output = _of_rank(code, output)
     if code < 0:
         return f"the program was killed by signal {-code} ({signal.strsignal(-code)})"
@@ -65,7 +65,7 @@ def with_hint(text: str, hint: str) -> str:
 
 
 def wait_before_blame_s(code: int, output: str) -> float:
-    """The run names the first death that it hears of, so a rank that only lost a peer waits."""
+    """Returns the wait of a rank that only lost a peer. The run names the first death it hears."""
     code, output = _of_rank(code, output)
     if -code in _ASKING or code - 128 in _ASKING:
         return SIGNAL_WAIT_S
@@ -85,7 +85,7 @@ def is_own_end(code: int, output: str) -> bool:
 
 
 def refusal(before: Past, copy_step: int | None, has_folder: bool, has_args: bool) -> str:
-    """Why a resumed run must not start its program; or nothing."""
+    """Returns why a resumed run must not start its program; or nothing."""
     if copy_step is not None and not has_args:
         return (f"the program has saved step {copy_step}, but would start from the beginning, "
                 "because the spec has no worker.resume_args. Name the arguments with which it "
@@ -104,7 +104,7 @@ class Repeated(NamedTuple):
 
 def repeated(before: Past, copy_step: int | None, is_resumed: bool = False,
              path: str = "") -> Repeated | None:
-    """None: the program has never run. The seconds go by the mean step of its last start."""
+    """Returns what a restart repeats, timed by the last start's mean step. None: it never ran."""
     if not before.starts and not is_resumed and copy_step is None:
         return None
     steps, made = max(before.step - (copy_step or 0), 0), before.step - before.first_step
@@ -127,7 +127,7 @@ def repeated(before: Past, copy_step: int | None, is_resumed: bool = False,
 
 def smaller_world(start: Start, names: Sequence[str], ranks: Sequence[int],
                   is_batch_known: bool = False) -> str:
-    """A notice, or nothing. names, ranks: of the sites of the spec.
+    """Returns a notice if a site is away, or nothing. names, ranks: of the sites of the spec.
 
     is_batch_known: the program's loop will report what has become of its batch (saving/batches.py).
     """
@@ -141,7 +141,7 @@ def smaller_world(start: Start, names: Sequence[str], ranks: Sequence[int],
 
 
 def other_world(saved_size: int, size: int) -> str:
-    """A notice, or nothing."""
+    """Returns a notice if the save has another WORLD_SIZE, or nothing."""
     return (f"the program has saved with WORLD_SIZE {saved_size}, and resumes with {size}"
             f"{_MAY_CHANGE}") * (saved_size != size)
 

@@ -37,7 +37,10 @@ def _rules(view: View, leg: Path) -> dict[Path, bool]:
 
 
 def install(view: View, leg: Path, saves_anywhere: bool = False) -> None:
-    """saves_anywhere: the program's folder is not known, so each earlier save is guarded too."""
+    """Guards the user's files against writes.
+
+    saves_anywhere: the program's folder is not known, so each earlier save is guarded too.
+    """
     rules = _rules(view, leg)
     began_ns = (leg / files.VIEWS).stat().st_ctime_ns if saves_anywhere else 0
     if not any(rules.values()) and not saves_anywhere:

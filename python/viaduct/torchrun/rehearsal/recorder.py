@@ -134,7 +134,7 @@ class _OfProgram(Recorder):
         self._pace.before_update()
 
     def _pass_gradients(self, update: Update, gradients: Sequence[torch.Tensor]) -> None:
-        """Stores them over the sites, and takes them under torchrun."""
+        """Stores the gradients over the sites, and takes the stored ones under torchrun."""
         if not self._count:
             self._guide = read_json(self._guide_path)
         if self._guide is None:

@@ -45,7 +45,7 @@ def known() -> Batch:
 
 
 def wait_if_site_is_away(reason: str) -> None:
-    """The parent ends this process when a site returns."""
+    """Waits if a site is away. The parent ends this process when a site returns."""
     if words.own()[words.LACKS_SITE]:
         channel.notice("world_too_small", (
             f"the run waits for the sites that are away, because the program cannot train with "

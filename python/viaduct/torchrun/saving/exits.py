@@ -104,14 +104,14 @@ def _may_be_training(ended_pid: int) -> bool:
 
 
 def _exit(original: Callable[..., None], *arguments: object) -> None:
-    """Hydra, for one, catches each exception, and then exits with code 1."""
+    """Notes if sys.exit() reports an error. Hydra, for one, catches each one and exits with 1."""
     has_message = any(not isinstance(each, int) and each is not None for each in arguments)
     _after_error[:] = [True] * (has_message or sys.exc_info()[0] is not None)
     original(*arguments)
 
 
 def _library() -> Any:
-    """An image that is too old for libviaduct still has the preloaded library."""
+    """Loads libviaduct, or else the preloaded library, which an image too old for it still has."""
     import ctypes
 
     from ... import library

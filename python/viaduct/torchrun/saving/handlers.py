@@ -112,9 +112,10 @@ class _Watched:
 
 
 def _backward(original: Original, *arguments: Any, **keywords: Any) -> None:
-    """Raises a handler's own exception. Viaduct's group runs Python inside the backward pass.
+    """Runs the backward pass, and raises a handler's own exception.
 
-    So a handler can run there too, and PyTorch then makes a RuntimeError of its sys.exit().
+    Viaduct's group runs Python inside that pass. So a handler can run there too, and PyTorch then
+    makes a RuntimeError of its sys.exit().
     """
     count = len(_raised)
     try:

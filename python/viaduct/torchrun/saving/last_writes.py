@@ -51,7 +51,10 @@ def _at_exit() -> None:
 
 
 def begin() -> None:
-    """At each call of the handler. Unless that returns, an open file remains half written."""
+    """Begins the list of writes anew.
+
+    At each call of the handler. Unless that returns, an open file remains half written.
+    """
     _install()
     folder.note_signal()
     os.ftruncate(_list[0], 0)

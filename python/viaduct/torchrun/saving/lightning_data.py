@@ -29,7 +29,7 @@ def has_state(loader: Any) -> bool:
 
 
 def can_skip(loader: Any) -> bool:
-    """Whether the order depends only on the epoch. Another sampler may resume by itself."""
+    """Returns whether the order depends only on the epoch. Another sampler may resume by itself."""
     from torch.utils import data
     batches = getattr(loader, "batch_sampler", None)
     return isinstance(loader, data.DataLoader) and not has_state(loader) and (

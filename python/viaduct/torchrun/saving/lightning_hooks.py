@@ -14,7 +14,10 @@ HOOK = "on_train_epoch_start"
 
 
 def _needs_call(callback: Any) -> bool:
-    """Lightning's own callbacks resume by themselves, except one. So do those with a state."""
+    """Returns whether a callback needs HOOK again, because it does not resume by itself.
+
+    Lightning's own callbacks resume by themselves, except one. So do those with a state.
+    """
     if HOOK in vars(callback):      # a LambdaCallback
         return True
     owner = next(kind for kind in type(callback).__mro__ if HOOK in vars(kind))
@@ -23,7 +26,7 @@ def _needs_call(callback: Any) -> bool:
 
 
 def _saved_state(trainer: Any) -> list[str]:
-    """Returns checksums, because a write through `.data` leaves no other trace."""
+    """Returns checksums of the state, because a write through `.data` leaves no other trace."""
     module = trainer.lightning_module
     found = [repr(value) for each in trainer.optimizers for group in each.param_groups
              for key, value in group.items() if key != "params"]

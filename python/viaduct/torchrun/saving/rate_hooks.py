@@ -35,7 +35,7 @@ class _Seen:
 
 
 def _number(value: Any) -> float:
-    """Never waits for a GPU, which a CUDA graph would forbid."""
+    """Returns a positive value, or 0. It never waits for a GPU, which a CUDA graph would forbid."""
     with contextlib.suppress(TypeError, ValueError, RuntimeError):
         if getattr(value, "is_cpu", True) and 0 < (number := float(value)) < float("inf"):
             return number
@@ -48,7 +48,7 @@ def _groups(optimizer: Any) -> list[Group]:
 
 
 def _bases(optimizer: Any, index: int) -> list[float]:
-    """A scheduler may know only a wrapper of the optimizer, which has the same groups."""
+    """Finds a group's base rates. A scheduler may know only a wrapper with the same groups."""
     kind = sys.modules["torch.optim.lr_scheduler"].LRScheduler
     return [_number(base) for each in gc.get_objects() if issubclass(type(each), kind)
             and getattr(vars(each).get("optimizer"), "param_groups", 0) is optimizer.param_groups
@@ -58,7 +58,7 @@ def _bases(optimizer: Any, index: int) -> list[float]:
 class Watch:
     def __init__(self, exchange: Callable[..., dict[str, Any]],
                  notice: Callable[[str, str], None]) -> None:
-        """exchange: returns the rates of this start's save, and takes those in effect now."""
+        """Watches the rates. exchange: returns those of the save, and takes those in effect."""
         self._exchange, self._notice = exchange, notice
         self._seen: dict[int, _Seen] = {}       # by id(), because an optimizer may have no hash
         self._arguments = rates.arguments_in(sys.argv[1:])      # a parser may take them out
@@ -73,7 +73,7 @@ class Watch:
             seen.built.rates.append(_number(optimizer.param_groups[-1].get("lr")))
 
     def load(self, original: Callable[..., Any], optimizer: Any, *more: Any, **named: Any) -> Any:
-        """Only a load before the training is a resume. Accelerate also loads the present state."""
+        """Notes a load before the training as a resume. Accelerate also loads the present state."""
         seen = self._seen.get(id(optimizer))
         if not seen or seen.has_trained:
             return original(optimizer, *more, **named)
@@ -122,7 +122,7 @@ class Watch:
         seen.change, seen.in_effect, seen.is_judged = None, seen.built, True
 
     def _tell(self) -> None:
-        """A program may make an optimizer in each step, so only news cost a request."""
+        """Sends the rates only if they are news: a program may make an optimizer in each step."""
         own = list(self._seen.values())
         is_old = any(each.change for each in own)
         built = {(kind, tuple(its)): None for kind, its in filter(None, (
@@ -135,7 +135,7 @@ class Watch:
 
 
 def install(torch: ModuleType) -> None:
-    """Is called before the program can make an optimizer."""
+    """Hooks the optimizers, before the program can make one."""
     from torch.optim.optimizer import register_optimizer_step_pre_hook
     watch = Watch(lambda **given: channel.ask("rates", **given), channel.notice)
     after_new_group = torch._disable_dynamo(lambda optimizer: watch.after_new_group(optimizer))

@@ -19,7 +19,7 @@ def _spans_world(args: Any) -> bool:
 
 
 def _splits_batches(args: Any) -> bool:
-    """Whether the batch size is that of all ranks together."""
+    """Returns whether the batch size is that of all ranks together."""
     return bool(getattr(args.accelerator_config, "split_batches", False))
 
 
@@ -39,7 +39,7 @@ def _fit(args: Any) -> None:
 
 
 def _make_accelerator(original: Original, trainer: Any) -> Any:
-    """The program may have set the accumulation since it made its arguments."""
+    """Fits the accumulation again, as the program may have set it since it made its arguments."""
     _fit(trainer.args)
     return original(trainer)
 
@@ -109,7 +109,7 @@ def install() -> None:
         "transformers.trainer_callback:CallbackHandler.call_event": loop.event}
 
     def made_arguments(original: Original, args: Any) -> None:
-        """Subclasses, such as TRL's, derive further settings from the accumulation."""
+        """Fits the accumulation now, because subclasses, such as TRL's, derive settings from it."""
         original(args)
         # A program may import the Trainer only now. That shows whether Viaduct knows it.
         if batches.known().ranks not in (0, batches.world_size()):

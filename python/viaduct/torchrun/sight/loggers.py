@@ -23,7 +23,7 @@ _OF_EVALUATION = {"val", "valid", "validation", "eval", "evaluation", "test", "d
 
 
 class _Framework(threading.local):
-    """A framework hands its values on to TensorBoard or wandb, where they must not count again."""
+    """The names that a framework hands on to TensorBoard or wandb. They must not count again."""
 
     names: tuple[str, ...] = ()
 
@@ -52,7 +52,7 @@ def _is_rank_0() -> bool:
 
 
 def _plan(done_steps: int, all_steps: float) -> None:
-    """Counts from the steps that are left, because a framework also counts skipped ones."""
+    """Reports the planned steps. It uses those left, as a framework also counts skipped ones."""
     global _planned_steps
     if 0 < all_steps < math.inf:
         planned_steps = channel.steps() + int(all_steps) - done_steps

@@ -22,7 +22,7 @@ def words_of(name: str) -> list[str]:
 
 
 class Names:
-    """The first name that means the training loss gets that role, and likewise for the rate."""
+    """Chooses the names for the run. The first for the training loss or the rate gets that role."""
 
     def __init__(self, notice: Callable[[str, str], None]) -> None:
         self._notice, self._told = notice, set[str]()
@@ -30,7 +30,7 @@ class Names:
         self._taken: set[str] = set()
 
     def _tell_once(self, kind: str, text: str) -> None:
-        """A program may log hundreds of such names."""
+        """Tells each kind of notice once, because a program may log hundreds of such names."""
         if kind not in self._told:
             self._told.add(kind)
             self._notice(kind, text)

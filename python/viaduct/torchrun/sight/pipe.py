@@ -20,7 +20,7 @@ READ_BYTES = 1 << 16
 
 
 def _fitted(name: str) -> bytes:
-    """Long names that differ only at their ends stay different."""
+    """Cuts a name to NAME_BYTES. Long names that differ only at their ends stay different."""
     data = name.encode(errors="replace")
     if len(data) <= NAME_BYTES:
         return data

@@ -40,7 +40,7 @@ def _counts(rank: int, size: int, stack: Sequence[str]) -> Iterator[Count]:
 
 
 def attach(rank: int, size: int) -> None:
-    """Once, when the process becomes a rank."""
+    """Starts the thread that reports a standstill, once, when the process becomes a rank."""
     if channel.VARIABLE not in os.environ:
         return
     stacks.offer(os.environ[channel.VARIABLE])

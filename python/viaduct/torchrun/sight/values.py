@@ -18,7 +18,7 @@ KNOWN_NAMES = 1 << 14
 
 class Values:
     def __init__(self, link: Link, folder: str, rank: int, steps: Callable[[], int]) -> None:
-        """Make it before the program starts."""
+        """Opens the pipe of the values. Call it before the program starts."""
         self._link, self._rank, self._steps, self._first_step = link, rank, steps, steps()
         self._reader, self._lock = pipe.Reader(folder), threading.Lock()
         # Of no step, so that the run shows it once for all ranks and starts.

@@ -37,13 +37,13 @@ def _text(path: str) -> bytes:
 
 
 def _digest(text: bytes) -> str:
-    """A checkout on Windows has other ends of lines."""
+    """Hashes a text without its ends of lines, which differ in a checkout on Windows."""
     return hashlib.sha256(b"\n".join(text.splitlines())).hexdigest()[:16]
 
 
 # ---- in the program ----
 def file_of(module: object) -> str:
-    """Loads no lazy module. At its exit, Python has already removed the script's __file__."""
+    """Returns a module's file without loading a lazy one. At the exit, a script lacks __file__."""
     with contextlib.suppress(Exception):    # any object can be in sys.modules
         names = object.__getattribute__(module, "__dict__")
         return os.fsdecode(names.get("__file__") or names["__loader__"].path)
@@ -70,16 +70,16 @@ def own_modules() -> Modules:
 
 
 def tell(has_stepped: bool) -> None:
-    """When the process becomes a rank, after its first step, and at the exit of any process."""
+    """Reports the modules: on becoming a rank, after the first step, and at any process's exit."""
     with contextlib.suppress(channel.Refused, WorldLost):
         channel.ask(REQUEST, modules=own_modules(), has_stepped=has_stepped)
 
 
 # ---- in the parent ----
 def keep(run: str, argv: Sequence[str], modules: Modules, began_s: float) -> tuple[Modules, str]:
-    """Returns those that no snapshot has, and a notice of those beyond the limits, or nothing.
-    A joined site keeps none, because only its owner updates them.
+    """Keeps copies of the imported modules. A joined site keeps none: only its owner updates them.
 
+    Returns those that no snapshot has, and a notice of those beyond the limits, or nothing.
     began_s: the rank's start. The program has generated a later file, or has imported another text.
     """
     version = pinned.folder_of(run)
@@ -119,7 +119,7 @@ def _keep_one(version: str, path: str, digest: str, needs_copy: bool) -> None:
 
 
 def _publish(path: str, text: bytes) -> None:
-    """Parents on several machines write the same file. Readers take only names with .py."""
+    """Writes a file atomically, as several machines may at once. Readers take only .py names."""
     draft = f"{path}-{os.urandom(4).hex()}"
     with open(os.open(draft, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
         file.write(text)

@@ -53,7 +53,9 @@ def _write(path: str, data: bytes) -> None:
 
 
 def is_a_setting(name: str, argv: Sequence[str]) -> bool:
-    """Programs write their results and their progress as JSON, and must find those again.
+    """Returns whether only people change such a file.
+
+    Programs write their results and their progress as JSON, and must find those again.
     No mark tells who has changed a file of another kind, which worker.inputs has named.
     """
     if not name.endswith(written.SUFFIXES):
@@ -67,12 +69,12 @@ def _number(run: str) -> int:
 
 
 def folder_of(run: str) -> str:
-    """Of the current version. A joined site has no such folder."""
+    """Returns the folder of the current version. A joined site has no such folder."""
     return f"{run}/state/versions/{_number(run)}"
 
 
 def mark_of(version: str, path: str) -> str:
-    """An empty file beside the copy. It says that a rank of this site has imported that path."""
+    """Names the empty file beside a copy, which says that a rank of this site has imported it."""
     return f"{version}/{IMPORTED}{path}.at-{os.environ.get('VIADUCT_SITE', '')}"
 
 
@@ -118,7 +120,7 @@ def _files(run: str, argv: Sequence[str]) -> Iterator[tuple[str, bytes, bool]]:
 
 
 def _survey(run: str, argv: Sequence[str], saves: str | None) -> Iterator[_File]:
-    """saves: checkpoint.folder, whose files are the program's."""
+    """Yields the version's files. saves: checkpoint.folder, whose files are the program's."""
     if os.environ.get(SWITCH) == "off":
         return
     own = os.path.join(os.path.realpath(saves), "") if saves else None

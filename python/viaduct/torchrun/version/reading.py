@@ -65,7 +65,7 @@ class _Reader:
         return ""
 
     def for_open(self, path: object) -> str | None:
-        """A later change counts as the program's, even if no mark says so."""
+        """Returns an edited file's copy. A later change counts as the program's, even unmarked."""
         if (real := self._real(path)) not in self._edited or (
                 self._stamps[real] not in (ALWAYS, written.stamp(real))) or self._own.has(real):
             return None
@@ -91,7 +91,7 @@ class _Reader:
         return plain(copy or file, mode, *more, **options)
 
     def get_code(self, plain: Callable[..., Any], loader: Any, name: str) -> Any:
-        """Neither reads nor writes __pycache__ for a copy. That belongs to the user's file."""
+        """Returns a module's code. A copy skips __pycache__, which belongs to the user's file."""
         if name in getattr(importlib, "_RELOADING", ()):    # the program wants the edit
             self._code.pop(self._real(loader.path), None)
         if not (copy := self.for_python(loader.path)):
@@ -113,7 +113,7 @@ class _Reader:
 
 
 def install(edited: Mapping[str, str] | None = None) -> set[str]:
-    """Returns the real paths whose copies this process has used. The set grows."""
+    """Redirects reads to the copies. Returns the growing set of real paths that it redirected."""
     edited, code, own = (edited, {}, ()) if edited else json.loads(
         read(os.environ[VARIABLE]) or "[{},{},[]]")
     reader = _Reader(edited or {}, code, marks := written.Marks(*own))

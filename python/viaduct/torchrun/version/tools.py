@@ -32,7 +32,10 @@ def _now(marks: Marks) -> _Moment:
 
 
 def _mark_since(marks: Marks, then: _Moment) -> None:
-    """A child that has lived through a step is a service, and people have edited meanwhile."""
+    """Marks the files that have changed since `then`, if no step has come between.
+
+    A child that has lived through a step is a service, and people have edited meanwhile.
+    """
     if then[0] == _step():
         for path, before in zip(marks.paths, then[1]):
             if stamp(path) != before:
@@ -40,7 +43,7 @@ def _mark_since(marks: Marks, then: _Moment) -> None:
 
 
 def leave_to_shell(marks: Marks, folder: str) -> None:
-    """The next Python marks what changes from now on."""
+    """Stores the files' stamps, so that the next Python marks what changes from now on."""
     Path(folder, _IDLE).write_text(json.dumps(_now(marks)[1]), encoding="ascii")
 
 
@@ -60,7 +63,7 @@ def _follow_shell(marks: Marks, folder: str) -> None:
 
 
 def watch(marks: Marks, folder: str) -> None:
-    """folder: the rank's."""
+    """Marks what child processes change. folder: the rank's."""
     def system(plain: Callable[..., int], *arguments: Any, **keywords: Any) -> int:
         then = _now(marks)
         code = plain(*arguments, **keywords)

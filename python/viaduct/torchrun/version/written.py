@@ -50,7 +50,7 @@ class Marks(NamedTuple):
         return any(changed_s <= mark.st_mtime + GRACE_S for mark in map(_status, marks) if mark)
 
     def touch(self, real: str) -> bool:
-        """Returns whether that path can have a mark."""
+        """Marks the file as the program's, and returns whether that path can have a mark."""
         with contextlib.suppress(OSError):
             os.close(os.open(mark := self.folder + real, os.O_RDONLY | os.O_CREAT, 0o600))
             os.utime(mark)
@@ -61,7 +61,7 @@ class Marks(NamedTuple):
 
 
 def of_run(run: str, paths: Sequence[str] = ()) -> Marks:
-    """One tree serves all versions, because a program trains on after an `apply` has taken one."""
+    """Returns the run's marks. All versions share them, as a program trains on after an `apply`."""
     return Marks(os.path.abspath(f"{run}/state/versions/written"), paths)
 
 
@@ -83,7 +83,7 @@ def _status(path: str | Path) -> os.stat_result | None:
 
 
 def _real_name(path: Any, at: int) -> str:
-    """Follows no link at the end."""
+    """Returns the real path, but follows no link at its end."""
     given = Path(f"/proc/self/fd/{at}" if at >= 0 else "", os.fsdecode(path))
     return os.path.join(os.path.realpath(given.parent), given.name)
 

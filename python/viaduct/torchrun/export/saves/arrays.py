@@ -56,7 +56,7 @@ class _Seekable(Window):
 
 
 def groups_in(suffix: str, file: Window) -> list[Group]:
-    """Raises ValueError. A file with only one array has it under an empty key."""
+    """Reads a file of arrays. A lone array has an empty key. Raises ValueError."""
     if suffix not in (".npy", ".npz"):
         root = pickles.load(file)
         if file.read(1):        # joblib puts raw arrays between its opcodes

@@ -85,7 +85,7 @@ def _metadata_files(first: str, names: Collection[str]) -> list[str]:
 
 
 class Save:
-    """`root` is the nested state, in the order in which the program has given it.
+    """A distributed checkpoint. `root` is the nested state, in the program's order.
 
     first: METADATA or FIRST_OF_RANKS. names: of the folder's files, which open_file gives.
     """
@@ -127,7 +127,7 @@ class Save:
         return _decompressed(data, most_bytes) if extensions else data
 
     def _object(self, name: str, rank: _Metadata) -> object:
-        """It may be a normalizer's number. Those of an optimizer are many, and stay unread."""
+        """Reads a small object, such as a normalizer's number. An optimizer's many stay unread."""
         stored = rank.places.get((name, None))
         if (stored is None or words.STATE_ENTRY.search(name) or ".param_groups." in name
                 or words.is_of_training(name)
@@ -164,7 +164,10 @@ class Save:
         return torch_save.tensor(save.root) or tensors.unreadable("is no tensor")
 
     def _as_safetensors(self, stored: object) -> safe.File | None:
-        """With `SerializationFormat.SAFETENSORS`, a file's tensors all have the header's offset."""
+        """Opens a file of `SerializationFormat.SAFETENSORS`, or returns None.
+
+        The tensors of such a file all have the header's offset.
+        """
         place = _field(stored, "relative_path", str), _field(stored, "offset", int)
         if place not in self._safetensors:
             file = self._open(place[0])

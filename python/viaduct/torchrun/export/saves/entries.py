@@ -20,7 +20,7 @@ PROPOSALS_MAX = 12      # each costs a pass over the save, which may have thousa
 
 
 class Layout(NamedTuple):
-    """Of the model that export() has given. All is empty without one. In PyTorch's order."""
+    """The tensors of the model that export() has given, in PyTorch's order. Empty without one."""
 
     shapes: Shapes = {}                 # of its state; a tied tensor has several names
     parameters: tuple[str, ...] = ()    # a tied one has only its first name
@@ -68,7 +68,7 @@ def _earliest(wanted: Sequence[object], names: Iterable[str], shapes: Shapes) ->
 
 
 def _names(listed: Sequence[Tensor], trained: Mapping[str, Tensor], own: Layout) -> list[str]:
-    """A list keeps the model's order. It may lack frozen tensors, if its shapes show which."""
+    """Names a list's tensors in the model's order. It may lack frozen ones if shapes show which."""
     shapes = own.shapes or _shapes(trained)
     floats = [name for name in shapes if name not in trained or trained[name].is_float]
     learned = [name for name in floats if not name.endswith(STATISTICS)]
@@ -90,7 +90,7 @@ def _names(listed: Sequence[Tensor], trained: Mapping[str, Tensor], own: Layout)
 
 def _tied(average: Mapping[str, Tensor], trained: Mapping[str, Tensor],
           own: Layout) -> dict[str, Tensor]:
-    """Of the names that an average lacks. Without the model, equal values show a tie."""
+    """Returns tensors for the names that an average lacks. Without the model, equal values tie."""
     if own.shapes:
         return {name: average[first] for names in own.tensors
                 for first in names & average.keys() for name in names - average.keys()}
@@ -104,12 +104,12 @@ def _tied(average: Mapping[str, Tensor], trained: Mapping[str, Tensor],
 
 def _completed(average: Mapping[str, Tensor], trained: Mapping[str, Tensor],
                own: Layout) -> dict[str, Tensor]:
-    """As after `copy_to`: buffers and frozen weights stay, and tied weights change together."""
+    """Completes an average as `copy_to` does: buffers and frozen weights stay, tied ones follow."""
     return {**trained, **_tied(average, trained, own), **average}
 
 
 def _inner(entry: str, saved: Mapping[str, Tensor], shapes: Shapes) -> list[str]:
-    """The entries below this one that have exactly these shapes, as inside a wrapper."""
+    """Finds the entries below this one that have exactly these shapes, as inside a wrapper."""
     parts: dict[str, dict[str, Tensor]] = {}
     for name, each in saved.items() if shapes else ():
         keys = name.split(".", PREFIX_DEPTH_MAX)
@@ -123,7 +123,7 @@ def _inner(entry: str, saved: Mapping[str, Tensor], shapes: Shapes) -> list[str]
 
 
 def _trained(found: Collection[Group], entry: str, own: Layout) -> dict[str, Tensor]:
-    """The one other model, from which an average gets its names and its buffers."""
+    """Finds the one other model, from which an average gets its names and its buffers."""
     models = []
     for group in groups.candidates(found):
         if not (groups.is_average(group) or _is_list(group.tensors)
@@ -137,7 +137,7 @@ def _trained(found: Collection[Group], entry: str, own: Layout) -> dict[str, Ten
 
 
 def _stored(found: Collection[Group], entry: str, own: Layout) -> dict[str, Tensor]:
-    """An entry may have the modules of one model, or a model with other things inside."""
+    """Returns an entry's tensors. It may have one model's modules, or a model with more inside."""
     everything = groups.below(found, entry)
     models = [each for each in groups.candidates(found)
               if not entry or f"{each.entry}.".startswith(f"{entry}.")]
@@ -154,9 +154,9 @@ def _stored(found: Collection[Group], entry: str, own: Layout) -> dict[str, Tens
 
 def weights_at(found: Collection[Group], entry: str, own: Layout,
                beside: Collection[Group] = ()) -> dict[str, Tensor]:
-    """Under the model's names. Empty if there is no such entry. Raises Unnamed.
+    """Returns an entry's weights under the model's names, or none if there is no such entry.
 
-    beside: the trained model's file, if this one has only an average.
+    Raises Unnamed. beside: the trained model's file, if this one has only an average.
     """
     if not (taken := _stored(found, entry, own)):
         return {}
@@ -171,14 +171,14 @@ def weights_at(found: Collection[Group], entry: str, own: Layout,
 
 
 def _fits(weights: Mapping[str, Tensor], own: Layout) -> bool:
-    """A tied tensor may be there under only one of its names."""
+    """Returns whether the weights fill the model. A tied tensor needs only one of its names."""
     return bool(weights) and all(
         own.shapes.get(name) == each.shape for name, each in weights.items()) and not any(
         weights.keys().isdisjoint(names) for names in own.tensors)
 
 
 def inner(found: Collection[Group], entry: str, own: Layout) -> list[str]:
-    """Where the given model lies inside this entry, such as the network of a LightningModule."""
+    """Finds the given model inside this entry, such as the network of a LightningModule."""
     weights = groups.below(found, entry)
     if _fits(_plain(weights, own.shapes), own):
         return []
@@ -186,7 +186,7 @@ def inner(found: Collection[Group], entry: str, own: Layout) -> list[str]:
 
 
 def loadable(found: Collection[Group], own: Layout) -> list[str]:
-    """The entries that give a whole model: the given one, or else one like the trained one."""
+    """Lists the entries that give a whole model: the given one, or else one like the trained."""
     entries = []
     for group in groups.candidates(found)[:PROPOSALS_MAX]:
         try:

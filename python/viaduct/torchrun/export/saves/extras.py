@@ -25,24 +25,27 @@ class Extras(NamedTuple):
 
 
 def _is_unknown(name: str, tensor: Tensor) -> bool:
-    """Integers are rather counters, tokens or the state of a generator."""
+    """Returns whether it has floats of unknown use.
+
+    Integers are rather counters, tokens or the state of a generator.
+    """
     return tensor.is_float and not (words.is_of_training(name) or words.AVERAGE.search(name))
 
 
 def _axes(tensor: Tensor) -> int:
-    """The sizes of 1 only make a vector fit a batch."""
+    """Counts the axes, except those of size 1, which only make a vector fit a batch."""
     return sum(size != 1 for size in tensor.shape)
 
 
 def _fits(tensor: Tensor, own: Shapes) -> bool:
-    """One number, or one for each channel or feature. A matrix may have a row for each sample."""
+    """Returns whether it has one number, or one per channel or feature. A matrix may be samples."""
     count = math.prod(tensor.shape)
     return _axes(tensor) <= 1 and (
         count <= CHANNELS_MAX or any(count in shape for shape in own.values()))
 
 
 def _is_clear_statistic(name: str, tensor: Tensor, own: Shapes) -> bool:
-    """Samples may also be named `images_norm`."""
+    """Returns whether name and shape show a statistic. Samples may also be named `images_norm`."""
     return _fits(tensor, own) and words.is_clear_statistic(name, _axes(tensor) > 0)
 
 
@@ -51,7 +54,7 @@ def _ends(shapes: Shapes) -> set[tuple[str, tuple[int, ...]]]:
 
 
 def _is_model(group: Group, own: Shapes) -> bool:
-    """It has layers, or it is another state of the exported model."""
+    """Returns whether it has layers, or is another state of the exported model."""
     shapes = {name: group.tensors[name].shape for name in groups.floats(group, 0)
               if not words.is_statistic(name)}
     return groups.has_layers(group) or groups.is_average(group) or (
@@ -59,7 +62,7 @@ def _is_model(group: Group, own: Shapes) -> bool:
 
 
 def beside(found: Collection[Group], taken: Mapping[str, Tensor], own: Shapes) -> Extras:
-    """own: of the exported model."""
+    """Sorts out the numbers beside the taken weights. own: of the exported model."""
     used, models = set(map(id, taken.values())), set(map(id, groups.candidates(found)))
     kept, left_out, of_model = {}, [], set()
     doubtful: dict[str, Tensor] = {}
@@ -125,7 +128,7 @@ def _is_report(named: Mapping[str, Tensor]) -> bool:
 
 def of_file(stem: str, found: Collection[Group], own: Shapes,
             in_save: Collection[str] = ()) -> Extras:
-    """Of another file than the save. It gives nothing if it has a doubt.
+    """Sorts out the numbers of another file than the save. It gives nothing if it has a doubt.
 
     It gives its clear statistics. A report or a further checkpoint is the training's own work, so
     its unknown single numbers count as those of the save do. In any other file they are doubtful.

@@ -29,7 +29,7 @@ class Group(NamedTuple):
 
 
 class _Place(NamedTuple):
-    """It has no name, because a save may have millions of places without a tensor."""
+    """A place in a save. It has no name, because a save may have millions without a tensor."""
 
     node: Any
     parent: _Place | None = None
@@ -70,7 +70,7 @@ def _is_module(node: object) -> bool:
 
 
 def _of_module(module: StandIn) -> Iterator[tuple[str, Any, bool]]:
-    """Of a module that was saved whole: its state in PyTorch's order, and its other attributes.
+    """Yields a whole saved module's state in PyTorch's order, and its other attributes.
 
     A shared layer appears under each of its names.
     """
@@ -96,7 +96,7 @@ def _of_module(module: StandIn) -> Iterator[tuple[str, Any, bool]]:
 
 
 class _Search:
-    """Goes breadth first, so that the shortest name of an object counts."""
+    """Searches a save breadth first, so that the shortest name of an object counts."""
 
     def __init__(self, root: object) -> None:
         self.todo, self._seen = [_Place(root)], {id(root)}
@@ -163,7 +163,7 @@ def find(root: object) -> list[Group]:
 
 
 def of_value(root: object) -> list[Group]:
-    """Also for one array or one list of numbers, which then has an empty key."""
+    """Finds the groups of any value. One array or one list of numbers gets an empty key."""
     is_one = values.is_numpy(root) or values.is_python(root) or torch_save.tensor(root) is not None
     return find({"": root} if is_one else root)
 
@@ -182,7 +182,7 @@ def is_average(group: Group) -> bool:
 
 
 def candidates(groups: Collection[Group]) -> list[Group]:
-    """The groups that may be a model. Beside a matrix, vectors are statistics or logs.
+    """Returns the groups that may be a model. Beside a matrix, vectors are statistics or logs.
 
     Beside the layers of a model, so are matrices whose names say so.
     """
@@ -196,14 +196,17 @@ def candidates(groups: Collection[Group]) -> list[Group]:
 
 
 def has_model(groups: Collection[Group], own: Collection[str]) -> bool:
-    """Predictions and caches have no name of a layer's tensor. own: the model's, if it is known."""
+    """Returns whether a tensor is named as in a layer, unlike predictions and caches.
+
+    own: the model's names, if it is known.
+    """
     ends = {name.rpartition(".")[2] for name in own}
     return any(is_parameter(name) or name.rpartition(".")[2] in ends
                for group in candidates(groups) for name in group.tensors)
 
 
 def below(groups: Collection[Group], entry: str) -> dict[str, Tensor]:
-    """The tensors whose whole names begin with the entry, which may end inside a group's keys."""
+    """Returns the tensors whose whole names begin with the entry, which may end inside a key."""
     prefix = f"{entry}." if entry else ""
     named = ((joined(group.entry, key), tensor)
              for group in groups for key, tensor in group.tensors.items())
@@ -211,7 +214,7 @@ def below(groups: Collection[Group], entry: str) -> dict[str, Tensor]:
 
 
 def plain_names(saved: Collection[str], own: Collection[str]) -> dict[str, str]:
-    """The saved names without the prefixes of wrappers. own: the model's names, if it is known."""
+    """Maps saved names to those without wrappers' prefixes. own: the model's names, if known."""
     names = {name: name if name in own else _WRAPPERS.sub("", name) for name in saved}
     if own:
         names = {name: plain if plain in own else plain.removeprefix("module.")

@@ -56,7 +56,7 @@ class Window:
 
 
 class Name(NamedTuple):
-    """Of a class or a function."""
+    """The name of a class or a function."""
 
     dotted: str
 
@@ -80,7 +80,7 @@ def _made(maker: object, args: object) -> StandIn:
 
 
 def _key(value: object) -> object:
-    """The hash of a nested tuple could overflow the stack, or take years."""
+    """Returns a safe key. The hash of a nested tuple could overflow the stack, or take years."""
     is_small = type(value) is int and abs(value) < 1 << 60
     return value if is_small or isinstance(value, (str, StandIn)) else StandIn("key", value)
 

@@ -52,7 +52,7 @@ class File:
         return self._places is not None
 
     def corner(self, name: str) -> tuple[int, ...]:
-        """Where this shard lies in its tensor."""
+        """Returns where this shard lies in its tensor."""
         place = self._places.get(name) if isinstance(self._places, dict) else None
         if name not in self.tensors or not isinstance(place, dict):
             raise ValueError(f"a shard of '{name}' is missing")
@@ -81,7 +81,7 @@ def of_index(index: Window, open_file: OpenFile) -> dict[str, Tensor]:
 
 
 def _whole(name: str, parts: list[tuple[tuple[int, ...], Tensor]]) -> Tensor:
-    """No file has the shape of the whole, so the shards give it."""
+    """Joins a tensor's shards. No file has the shape of the whole, so the shards give it."""
     if odd := next((each for _, each in parts if each.problem), None):
         return odd
     parts = [(corner, each) for corner, each in parts if each.size_bytes] or parts[:1]
@@ -92,7 +92,7 @@ def _whole(name: str, parts: list[tuple[tuple[int, ...], Tensor]]) -> Tensor:
 
 
 def of_ranks(names: Iterable[str], open_file: OpenFile) -> dict[str, Tensor]:
-    """names: of all files in the folder."""
+    """Joins the tensors of the ranks' files. names: of all files in the folder."""
     parts: dict[str, list[tuple[tuple[int, ...], Tensor]]] = {}
     for file in (File(open_file(name)) for name in sorted(filter(OF_RANK.fullmatch, names))):
         for name, each in file.tensors.items():
@@ -101,7 +101,7 @@ def of_ranks(names: Iterable[str], open_file: OpenFile) -> dict[str, Tensor]:
 
 
 def groups_in(flat: dict[str, Tensor]) -> list[groups.Group]:
-    """PyTorch's writer joins the keys of a nested state. An optimizer shows the model's depth."""
+    """Groups the keys that PyTorch's writer has joined. An optimizer shows the model's depth."""
     depth = min((at + 1 for name in flat for at, key in enumerate(name.split(".")[:-2])
                  if words.STATE_KEY.fullmatch(key) and name.split(".")[at + 1] == "state"),
                 default=0)

@@ -17,7 +17,7 @@ class Shard(NamedTuple):
 
 
 def joined(name: str, dtype: str, shape: tuple[int, ...], shards: Sequence[Shard]) -> Tensor:
-    """shards: in the order of the ranks. Without collectives, each rank saves its own replica."""
+    """Joins shards, given in the ranks' order. Without collectives, each rank saves its replica."""
     places: dict[tuple[tuple[int, ...], tuple[int, ...]], list[Shard]] = {}
     for each in shards:
         if 0 not in each.shape:     # of a rank that has got no row

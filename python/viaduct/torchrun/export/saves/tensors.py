@@ -43,7 +43,7 @@ class Tensor:
 
 
 def unreadable(problem: str) -> Tensor:
-    """It counts as a matrix, so that a model with such tensors is found, and then refused."""
+    """Returns a stand-in that counts as a matrix, so that its model is found, and then refused."""
     return Tensor("float32", (0, 0), tuple, problem)
 
 
@@ -96,7 +96,7 @@ class Storage:
 
 def view(storage: Storage, dtype: str, offset: int, shape: tuple[int, ...],
          strides: tuple[int, ...]) -> Tensor:
-    """The offset and the strides count elements, as in PyTorch."""
+    """Returns a tensor over a storage. The offset and the strides count elements, as in PyTorch."""
     if dtype not in WIDTHS:
         return unreadable(f"has the type {dtype}")
     if len(shape) != len(strides):
@@ -131,13 +131,13 @@ def check(tensors: Mapping[str, Tensor], saved_bytes: int) -> None:
 
 
 def check_size(tensors: Iterable[Tensor], saved_bytes: int) -> None:
-    """Tied and expanded tensors are stored once, so a small file could fill the disk."""
+    """Refuses a small save that could fill the disk: tied and expanded tensors are stored once."""
     if sum(each.size_bytes for each in tensors) > 64 * saved_bytes + BLOCK_BYTES:
         raise ValueError("its tensors would be more than 64 times as large as the save")
 
 
 def encoded(tensors: Mapping[str, Tensor]) -> Iterator[bytes]:
-    """As a safetensors file. The tensors must have passed `check`."""
+    """Yields the blocks of a safetensors file. The tensors must have passed `check`."""
     rows = sorted(tensors.items(), key=lambda row: -WIDTHS[row[1].dtype])       # aligns them
     yield safetensors_header.encode(
         ((name, safetensors_header.ALL_TYPES[each.dtype], each.shape, each.size_bytes)

@@ -26,7 +26,10 @@ NOT_PLAIN = "is sharded, sparse, quantized, or otherwise no plain tensor"
 
 
 def is_save(name: str, head: bytes) -> bool:
-    """head: the first HEAD_BYTES of the file. Only for an empty file does the name decide."""
+    """Returns whether torch.save has written the file.
+
+    head: the first HEAD_BYTES of the file. Only for an empty file does the name decide.
+    """
     if not head:
         return name.endswith((".pt", ".pth", ".ckpt"))
     if head.startswith(_ZIP) and len(head) >= _MEMBER.size:
@@ -35,7 +38,7 @@ def is_save(name: str, head: bytes) -> bool:
 
 
 def _reference(node: object) -> tuple[str, str]:
-    """The key and the type of a storage."""
+    """Returns the key and the type of a storage."""
     if not (isinstance(node, StandIn) and node.maker == STORED and isinstance(node.args, tuple)
             and len(node.args) >= 5 and isinstance(node.args[2], str)
             and all(each is None for each in node.args[5:6])):
@@ -64,7 +67,7 @@ def _members(window: Window) -> dict[str, Storage]:
 
 
 class Save:
-    """`root` is the saved object. The window's file must stay open while tensors are read."""
+    """A file of torch.save, whose object is `root`. Keep the file open while tensors are read."""
 
     def __init__(self, window: Window) -> None:
         self._storages: dict[str, Storage] = {}
@@ -89,7 +92,7 @@ class Save:
         return pickles.load(members["data.pkl"].data, references)
 
     def _old(self, window: Window, references: list[StandIn]) -> Any:
-        """Only the pickle tells the width of a storage's elements, and so where the next begins."""
+        """Reads the old format. Only the pickle tells a storage's width, and so where it ends."""
         _, _, machine, root, keys = (pickles.load(window, references) for _ in range(5))
         if not (isinstance(machine, dict) and machine.get("little_endian") is True
                 and isinstance(keys, list) and all(isinstance(key, str) for key in keys)):
@@ -124,7 +127,7 @@ def _plain(args: object, has_dtype: bool) -> Tensor:
 
 
 def _wrapped(args: object, state: object) -> Tensor:
-    """args: the wrapper's class, type and shape. state: its attributes."""
+    """Unwraps a tensor. args: the wrapper's class, type and shape. state: its attributes."""
     if (isinstance(args, tuple) and args[2:] and isinstance(state, dict)
             and _OF_TRAINING.fullmatch(tensors.dtype_of(args[0]))):
         inner = tensor(state.get("_tensor", state.get("_data")), may_wrap=False)
@@ -134,7 +137,7 @@ def _wrapped(args: object, state: object) -> Tensor:
 
 
 def tensor(node: object, may_wrap: bool = True) -> Tensor | None:
-    """None if this part of a save's `root` is no tensor."""
+    """Returns the tensor at this part of a save's `root`, or None if it is no tensor."""
     if isinstance(node, StandIn) and node.maker in _PARAMETERS and isinstance(node.args, tuple):
         node = next(iter(node.args), None)
     if not isinstance(node, StandIn):

@@ -20,13 +20,13 @@ def is_numpy(node: object) -> bool:
 
 
 def is_python(node: Any) -> bool:
-    """A number, or a list of numbers."""
+    """Returns whether it is a number, or a list of numbers."""
     return all(type(each) is float or (type(each) is int and abs(each) < 1 << 63)
                for each in (node if type(node) in (list, tuple) and node else [node]))
 
 
 def _bytes(node: object) -> bytes:
-    """Before protocol 3, a pickle has bytes as a text."""
+    """Returns the node's bytes. Before protocol 3, a pickle has them as a text."""
     if isinstance(node, StandIn) and node.maker == "_codecs.encode":
         return str.encode(node.args[0], "latin1")
     return bytes(memoryview(node))      # type: ignore[arg-type]
@@ -56,7 +56,7 @@ def of_bytes(dtype: str, shape: tuple[int, ...], data: bytes, is_fortran: bool) 
 
 
 def tensor(node: Any) -> Tensor | None:
-    """node: one for which is_numpy or is_python holds. None if it has no numbers."""
+    """Converts a node for which is_numpy or is_python holds. None if it has no numbers."""
     if isinstance(node, StandIn):
         try:
             return _array(node)

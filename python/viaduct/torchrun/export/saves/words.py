@@ -56,12 +56,12 @@ def is_of_layer(path: str) -> bool:
 
 
 def may_be_normalizer(stem: str) -> bool:
-    """By the name of its file."""
+    """Returns whether the name of a file suggests a normalizer."""
     return is_statistic(stem) or bool(_STATS.search(stem))
 
 
 def is_statistic(path: str) -> bool:
-    """Of the data or the outputs, such as `obs_rms.mean`, and not of the training's progress."""
+    """Returns whether it names a statistic of data or outputs (`obs_rms.mean`), not of progress."""
     key = path.rpartition(".")[2]
     return not _MEASURE.search(path) and bool(_STATISTIC.search(path) or (
         _NORMALIZER.search(path) and not _SAMPLES.search(key if key != path else "")
@@ -69,13 +69,13 @@ def is_statistic(path: str) -> bool:
 
 
 def is_other_than_model(path: str) -> bool:
-    """A statistic or samples. Not a record, because `best` may be a model."""
+    """Returns whether it names a statistic or samples. Not a record, as `best` may be a model."""
     entry, _, key = path.rpartition(".")
     return is_statistic(path) or bool(_SAMPLES.search(entry or key))
 
 
 def is_of_training(path: str) -> bool:
-    """A record, a setting or samples."""
+    """Returns whether it names a record, a setting or samples."""
     return not is_statistic(path) and any(each.search(path) for each in (RECORD, _SETTINGS, _HEAD))
 
 
@@ -84,7 +84,7 @@ def may_be_samples(path: str) -> bool:
 
 
 def is_clear_statistic(path: str, is_vector: bool) -> bool:
-    """Its last word says so, and it is not one of a list of records."""
+    """Returns whether its last word names a statistic, and it is not one of a list of records."""
     return is_statistic(path) and bool(_STATISTIC.search(path)) and not (
         _NUMBERED.search(path) or (is_vector and _PER_SAMPLE.search(path)))
 
@@ -94,5 +94,5 @@ def shows_report(path: str) -> bool:
 
 
 def is_numbered(path: str) -> bool:
-    """It belongs to one of a list of records."""
+    """Returns whether it belongs to one of a list of records."""
     return bool(_NUMBERED.search(path))
