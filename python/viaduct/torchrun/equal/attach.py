@@ -83,7 +83,7 @@ def _compare_samplers(place: Place) -> None:
         counts[calls] += 1
         if counts[calls] <= SAMPLERS_OF_CALL_MAX:
             where = next((f"{os.path.basename(file)}:{line}" for file, line in frames
-                          if not re.search(r"-packages/|/viaduct/(world|patches)", file)),
+                          if not re.search(r"-packages/|/viaduct/(torchrun|patches)", file)),
                          "the program")
             with contextlib.suppress(channel.Refused):
                 channel.ask(SAMPLER, calls=calls, where=where, length=len(sampler.dataset))
