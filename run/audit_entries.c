@@ -8,7 +8,7 @@
 
 #define FILE_BYTES_MAX ((size_t)16 << 20)
 
-/* Many keys take several entries. */
+/* Logs the changed keys. Many keys take several entries. */
 static int add_keys(const char *dir, char *keys, struct err *err)
 {
     for (char *next; keys && *keys; keys = next ? next + 2 : NULL) {
@@ -40,7 +40,8 @@ int record_changes(const char *dir, struct job *old, const struct job *now, stru
     return rc;
 }
 
-/* It shows that there was a log, even if the log and its head are deleted. No mask may touch it. */
+/* Notes the audit log's head in log/run.jsonl. That shows that there was a log, even if the log and
+ * its head are deleted. No mask may touch it. */
 static void leave_witness(const struct rundir *run)
 {
     char folder[PATH_MAX], path[PATH_MAX + 32];

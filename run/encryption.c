@@ -59,8 +59,9 @@ int encryption_record(const char *dir, const struct job_spec *spec, struct err *
     return crypt_keys_record(&keys, dir, err);
 }
 
-/* systemd names each login in XDG_SESSION_ID. After the last one, it deletes the user's files in
- * these folders, unless the user lingers. It spares the shared memory of root. */
+/* Whether a logout may delete the key. systemd names each login in XDG_SESSION_ID. After the last
+ * one, it deletes the user's files in these folders, unless the user lingers. It spares the shared
+ * memory of root. */
 static bool logout_may_delete(const char *key)
 {
     char path[PATH_MAX], linger[PATH_MAX];

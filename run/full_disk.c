@@ -15,7 +15,7 @@
 enum { LOOK_MS = 5000 };
 enum { PROBE_BYTES = 1 << 18 }; /* more than an ending coordinator gives back (room.c) */
 
-/* Returns an errno, or 0. Only a write shows a quota, or a lack of inodes. */
+/* Writes a probe, and returns an errno or 0. Only a write shows a quota, or a lack of inodes. */
 static int try_to_write(const char *dir)
 {
     char path[PATH_MAX + 32];

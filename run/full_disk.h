@@ -9,9 +9,9 @@ struct full_disk { /* zeroed: it has room */
     uint64_t due_ms;
 };
 
-/* For a command that lives on, and may only seem to wait. Whether the disk has just become full. */
+/* Whether the disk has just become full. For a command that lives on, and may only seem to wait. */
 bool full_disk_is_news(struct full_disk *d, const char *dir, uint64_t now_ms);
-/* ENOSPC or EDQUOT if that folder has no room left; else 0. */
+/* Returns ENOSPC or EDQUOT if that folder has no room left; else 0. */
 int full_disk_error(const char *dir);
 /* Prints a line if the disk or the quota has no room left in that folder. */
 void full_disk_tell(const char *verb, const char *dir);

@@ -70,7 +70,8 @@ static bool has_failed(const char *dir)
     return *code && has_status(dir, "failed");
 }
 
-/* The stored spec counts, so that an edited spec and a reboot do not reopen a finished run. */
+/* Whether the run is over. The stored spec counts, so that an edited spec and a reboot do not
+ * reopen a finished run. */
 static bool is_finished(const char *dir)
 {
     char path[PATH_BYTES];

@@ -14,7 +14,7 @@
 
 enum { ROUNDS_MAX = 50, ROUND_NS = 10000000 }; /* one in a call that hangs never ends */
 
-/* Children in our own session are from before an exec, such as the `tee` of a shell script. */
+/* Whether it is an adopted child. Those in our session predate an exec, such as a shell's `tee`. */
 static bool is_orphan(pid_t pid, bool keeps_spares)
 {
     char name[32];
@@ -40,7 +40,7 @@ static unsigned kill_orphans(bool keeps_spares)
     return count;
 }
 
-/* The children of each become ours when it ends. */
+/* Kills in rounds, because the children of each orphan become ours when it ends. */
 void orphans_end(bool keeps_spares)
 {
     for (unsigned i = 0; i < ROUNDS_MAX && kill_orphans(keeps_spares) > 0; i++)

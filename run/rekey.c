@@ -73,7 +73,7 @@ static int remove_file(const char *path, struct err *err)
                                                 : err_errno(err, errno, "cannot remove %s", path);
 }
 
-/* One file that cannot be opened must not keep the others under a key that has leaked. */
+/* Counts a file's result. One that cannot be opened must not keep the others under a leaked key. */
 static int count_file(struct rekeying *r, const char *path, int rc, const struct err *err)
 {
     r->done += rc == 0;
@@ -90,7 +90,7 @@ struct linked {
     char path[];
 };
 
-/* By the name too, because a new file may get the inode of a removed one. */
+/* Orders by inode and by name, because a new file may get the inode of a removed one. */
 static int linked_order(const void *a, const void *b)
 {
     const struct linked *x = a, *y = b;

@@ -79,7 +79,7 @@ void uploads_start_joined(struct uploads *u, const char *dir)
     job_fini(&job);
 }
 
-/* Returns how many still run. */
+/* Notes the uploaders that have ended, and returns how many still run. */
 static unsigned reap(struct uploads *u)
 {
     struct process_end end;
@@ -121,8 +121,8 @@ static bool find_request(struct uploads *u)
     return found;
 }
 
-/* Here and not in the ranks, because this machine has the credentials. A rank waits until its
- * request is gone. */
+/* Starts the download that a rank asks for, because this machine has the credentials. The rank
+ * waits until its request is gone. */
 static void serve_requests(struct uploads *u)
 {
     struct process_end end;

@@ -22,7 +22,7 @@ struct uploads { /* zeroed: none */
 };
 
 void uploads_start(struct uploads *u, const char *dir, const struct job_spec *spec);
-/* On a joined machine, which uploads only for a hub. After a takeover, a later call starts them. */
+/* Starts them on a joined machine, but only for a hub. After a takeover, a later call does. */
 void uploads_start_joined(struct uploads *u, const char *dir);
 /* Restarts those that died, and starts the download that a site asks for. */
 void uploads_tend(struct uploads *u);

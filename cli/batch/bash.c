@@ -60,7 +60,7 @@ static char take(struct bash_reader *r)
     return c;
 }
 
-/* Behind the `close` that matches an `open` which is already taken. */
+/* Moves behind the `close` that matches an `open` which is already taken. */
 static void skip_nested(struct bash_reader *r, char open, char close)
 {
     char quote = '\0';
@@ -91,7 +91,7 @@ static const char *argument(const struct bash_state *s, const char *name)
     return wants_all ? all : NULL;
 }
 
-/* NULL: it is not set. */
+/* Returns a variable's value, a reference to the user's variable, or `unknown`. NULL: not set. */
 static const char *look_up(const struct bash_state *s, const char *name)
 {
     const char *value = bash_value(s, name);
@@ -115,7 +115,7 @@ static const char *take_name(struct bash_reader *r, bool has_braces)
     return batch_text(r->state->batch, "%.*s", (int)n, r->at - n);
 }
 
-/* ${NAME}, ${NAME[@]} or ${NAME:-default}. A default may begin with one variable. */
+/* Expands ${NAME}, ${NAME[@]} or ${NAME:-default}. A default may begin with one variable. */
 static const char *take_braces(struct bash_reader *r, const char **name)
 {
     struct batch *b = r->state->batch;
@@ -140,7 +140,7 @@ static const char *take_braces(struct bash_reader *r, const char **name)
                                                    : unknown;
 }
 
-/* Behind a dollar sign. */
+/* Expands what follows a dollar sign, and appends it to the word. */
 static void expand(struct bash_reader *r, struct word *w, bool is_quoted)
 {
     const char *name = "";
@@ -234,7 +234,7 @@ static void skip_blanks(struct bash_reader *r)
     }
 }
 
-/* The elements of NAME=(...). */
+/* Appends the elements of NAME=(...) to the word. */
 static void take_array(struct bash_reader *r, struct word *w)
 {
     w->assigns = NULL;

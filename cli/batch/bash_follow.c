@@ -20,7 +20,7 @@ static void assign_count(struct bash_state *s, const char *names, unsigned count
                     batch_text(s->batch, "%u", count));
 }
 
-/* What Slurm would set, as far as each start of the job has the same value. */
+/* Starts a walk with the variables of Slurm that have the same value in each start of the job. */
 static void begin(struct walk *w, struct bash_state *s, const char *text, const struct resources *r)
 {
     w->reader = (struct bash_reader){.state = s, .at = text, .line = 1};
@@ -46,7 +46,7 @@ static void drop_first(struct bash_command *c)
     memmove((void *)c->word, (const void *)(c->word + 1), --c->count * sizeof *c->word);
 }
 
-/* Leaves the command behind the keywords; no word if it only steers. */
+/* Strips the keywords from the command, and tracks the depth. No word stays if it only steers. */
 static void follow_keywords(struct walk *w)
 {
     static const char unknown[] = {MARK_UNKNOWN, '\0'};
@@ -99,7 +99,8 @@ static bool follow_assignments(struct walk *w)
     return true;
 }
 
-/* A file that the script reads may set any variable, unless it only activates an environment. */
+/* Forgets the variables at `source`, since the file may set any, unless it only activates an
+ * environment. */
 static void follow_source(struct bash_state *s, const struct bash_command *c)
 {
     if (c->count < 2 || !batch_is_among(c->word[0], "source|."))
@@ -127,7 +128,7 @@ static bool next_command(struct walk *w)
     return false;
 }
 
-/* A note has only the command's name, because its arguments may be secret. */
+/* Notes a command that the job does not run, by name alone, because its arguments may be secret. */
 static void leave_out(struct batch *b, const struct walk *w)
 {
     static const char harmless[] =

@@ -133,7 +133,7 @@ bool batch_is_script(const char *text)
     return strncmp(text, "#SBATCH", strlen("#SBATCH")) == 0 || strstr(text, "\n#SBATCH");
 }
 
-/* Without the line ends of Windows, and without bytes that would pass for marks. */
+/* Copies the text without the line ends of Windows, and without bytes that would pass for marks. */
 static const char *clean_copy(struct batch *b, const char *text)
 {
     char *copy = arena_alloc(&b->arena, strlen(text) + 1, 1);

@@ -47,11 +47,13 @@ struct batch {
 };
 
 bool batch_is_script(const char *text);
-/* b: zeroed but for `environment`. args: of the script, up to a NULL. Always call batch_fini. */
+/* Reads a batch script into `b`, which is zeroed but for `environment`. args: of the script, up to
+ * a NULL. Always call batch_fini. */
 int batch_read(struct batch *b, const char *text, char *const *args, struct err *err);
 void batch_fini(struct batch *b);
 
-/* A word may refer to variables of the user's shell. Both results live as long as `b`. */
+/* Return the word with its references to variables of the user's shell as written, or expanded.
+ * Both results live as long as `b`. */
 const char *batch_written(struct batch *b,
                           const char *word); /* with ${NAME} and $$, as in a spec */
 const char *batch_expanded(struct batch *b, const char *word);

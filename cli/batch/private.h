@@ -66,7 +66,7 @@ struct sbatch_option {
     const char *name, *value; /* name: the long one; value NULL: none */
 };
 
-/* Of sbatch or srun. Moves *index behind the option. */
+/* Parses the next option of sbatch or srun, and moves *index behind it. */
 struct sbatch_option sbatch_next(struct batch *b, const struct bash_command *c, unsigned *index);
 void sbatch_read(struct bash_state *s, const char *text, struct resources *r);
 /* Returns whether it is an option that counts nodes, tasks, GPUs or cores. */

@@ -62,7 +62,7 @@ struct sbatch_option sbatch_next(struct batch *b, const struct bash_command *c, 
 }
 
 /* ---- counts ---- */
-/* [TYPE:]COUNT */
+/* Returns the count in [TYPE:]COUNT, and stores the type in `r`. */
 static unsigned gpus_in(struct batch *b, const char *value, struct resources *r)
 {
     const char *colon = strrchr(value, ':');
@@ -70,7 +70,8 @@ static unsigned gpus_in(struct batch *b, const char *value, struct resources *r)
     return batch_count(colon ? colon + 1 : value);
 }
 
-/* A list of NAME[:TYPE][:COUNT]. Only plain GPUs have a key of their own. */
+/* Counts the GPUs in a list of NAME[:TYPE][:COUNT]. True: it has only plain GPUs, which have a key
+ * of their own. */
 static bool count_gres(struct batch *b, const char *value, unsigned line, struct resources *r)
 {
     for (const char *at = value; *at; at += strcspn(at, ","), at += *at == ',') {
@@ -174,7 +175,8 @@ void sbatch_finish(struct batch *b, const struct resources *r)
 }
 
 /* ---- the lines ---- */
-/* M, M:S, H:M:S, D-H, D-H:M or D-H:M:S. NULL: no limit. Any other text is for the loader. */
+/* Converts M, M:S, H:M:S, D-H, D-H:M or D-H:M:S to a duration of the spec. NULL: no limit. Any
+ * other text is left for the loader. */
 static const char *time_of(struct batch *b, const char *value)
 {
     static const unsigned unit_s[] = {3600, 60, 1};

@@ -97,7 +97,7 @@ static unsigned take_prefix(struct batch *b, const struct bash_command *c, unsig
     return i;
 }
 
-/* *step: of the job at first. */
+/* Reads srun's options into *step, which begins as the job's. Returns the index behind them. */
 static unsigned take_srun(struct batch *b, const struct bash_command *c, unsigned i,
                           struct resources *step)
 {
@@ -188,7 +188,7 @@ static void drop_words(struct batch *b, unsigned count)
     memmove((void *)b->word, (const void *)(b->word + count), b->word_count * sizeof *b->word);
 }
 
-/* Viaduct does the work of torchrun and of python, unless an option asks for more. */
+/* Drops torchrun or python, whose work Viaduct does, unless an option asks for more. */
 static void unwrap(struct batch *b)
 {
     unsigned i = 1;
@@ -210,7 +210,7 @@ static void unwrap(struct batch *b)
     drop_words(b, i + is_module);
 }
 
-/* tasks: on each node. */
+/* Returns how many ranks the command starts on all nodes. tasks: on each node. */
 static unsigned count_ranks(struct batch *b, struct asked asked, unsigned tasks,
                             const struct resources *r)
 {

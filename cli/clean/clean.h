@@ -25,7 +25,7 @@ struct clean_subject {
     bool is_folder_foreign; /* the run that this one was copied from may use it */
     bool lives;             /* or will start again without a person */
 };
-/* Fills in the rest from dir and spec, which may be NULL. */
+/* Fills in the rest of the subject from dir and spec, which may be NULL. */
 void clean_look(struct clean_subject *s);
 
 struct clean_plan {
@@ -56,13 +56,13 @@ void clean_divide(const struct clean_subject *s, const char *path, struct clean_
                   struct clean_texts *others);
 
 /* ---- clean_losses.c ---- */
-/* Of the paths of that plan. */
+/* Adds warnings of what would be lost with the paths of that plan. */
 void clean_warn_of_losses(const struct clean_subject *s, struct clean_plan *p);
 
 /* ---- status_list.c ---- */
 /* Prints the runs in a folder. False: it has none, and nothing was printed. */
 bool cli_list_runs(const char *folder, bool json);
-/* For a folder in which that has found none. Does nothing if it is a run, or no folder. */
+/* Refuses a folder in which cli_list_runs has found none, unless it is a run, or no folder. */
 int cli_refuse_empty(const char *folder, struct err *err);
 
 #endif

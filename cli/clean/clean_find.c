@@ -128,7 +128,7 @@ static void offer(const struct clean_subject *s, struct clean_plan *p, const cha
     clean_texts_free(&others);
 }
 
-/* The characters of `top` itself are no pattern. */
+/* Returns the paths that match `pattern` behind `top`, whose own characters are no pattern. */
 static glob_t matches(const char *top, const char *pattern)
 {
     char whole[2 * PATH_MAX + 100], *end = whole;
@@ -162,7 +162,7 @@ static bool has_nan(const char *copy)
     return summary.has_nan;
 }
 
-/* all: of one site, the newest first. */
+/* Adds the copies that may go to the plan. all: of one site, the newest first. */
 static void find_copies_of_site(const struct clean_subject *s, const struct ckpt_found *all,
                                 uint32_t count, struct clean_plan *p)
 {
@@ -236,7 +236,7 @@ static bool has_kept_copy(const char *folder)
     return has;
 }
 
-/* torchrun/folder/files/placing.py makes these folders, and moves the program's files in. */
+/* Offers a folder into which torchrun/folder/files/placing.py has moved the program's files. */
 static void offer_moved(const struct clean_subject *s, struct clean_plan *p, const char *path)
 {
     struct stat st;
@@ -247,7 +247,8 @@ static void offer_moved(const struct clean_subject *s, struct clean_plan *p, con
         note_other(s, p, path);
 }
 
-/* A start that is under way may still fill its folder, or take it back. */
+/* Offers the set-aside folders that match. A live run keeps the newest, because a start that is
+ * under way may still fill it, or take it back. */
 static void offer_set_aside(const struct clean_subject *s, struct clean_plan *p, const char *top,
                             const char *pattern)
 {

@@ -26,7 +26,7 @@ static int collect(void *stream, const void *bytes, size_t size, struct err *err
                : err_set(err, ERR_CORRUPT, "the index is too large");
 }
 
-/* NULL: it cannot be read. */
+/* Loads the copy's JSON file whose name begins with `name`, encrypted or not. NULL: unreadable. */
 static json_t *read_index(const char *copy, const char *name)
 {
     char path[PATH_MAX + NAME_MAX] = "", *text = NULL;
@@ -72,7 +72,7 @@ static json_t *read_entries(const char *copy)
     return entries;
 }
 
-/* row: the kind, the size and the time of a file */
+/* Whether the folder has the file as in `row`: its kind, size and time. Other kinds pass. */
 static bool folder_has(const char *folder, const char *name, const json_t *row)
 {
     char path[2 * PATH_MAX];

@@ -78,7 +78,7 @@ static const struct {
     {"script", OWN_FOLDER},
 };
 
-/* A site that the spec has lost has left a token, a mark of its versions, or its agent's output. */
+/* Whether the run once had the site, which leaves a token, a version mark or its agent's output. */
 static bool had_site(const struct clean_subject *s, const char *site)
 {
     char token[2 * PATH_MAX], output[2 * PATH_MAX];
@@ -137,8 +137,8 @@ static bool is_later(const struct stat *a, const struct stat *b)
                                                   : a->st_mtim.tv_nsec > b->st_mtim.tv_nsec;
 }
 
-/* An export writes result.json last. Even an old file that is moved in gives its folder a later
- * time. */
+/* Whether nothing in the model's folder is newer than result.json, which an export writes last.
+ * Even an old file that is moved in gives its folder a later time. */
 static bool is_as_exported(const char *model)
 {
     char path[PATH_MAX + 16];
@@ -157,7 +157,7 @@ static bool is_as_exported(const char *model)
 }
 
 /* ---- the walk ---- */
-/* Holds only if the folders above `name` are Viaduct's. */
+/* Returns the owner that the name implies, which holds only if the folders above are Viaduct's. */
 static enum owner by_name(const struct clean_subject *s, const char *name, mode_t mode)
 {
     if (fnmatch("ckpt/*", name, FNM_PATHNAME) == 0 && !clean_has_site(s, name + strlen("ckpt/")))
@@ -198,7 +198,7 @@ static int is_entry(const struct dirent *e)
     return strcmp(e->d_name, ".") != 0 && strcmp(e->d_name, "..") != 0;
 }
 
-/* What tells the other files apart goes last, so an interrupted command can be repeated. */
+/* Sorts last what tells the other files apart, so an interrupted command can be repeated. */
 static int by_removal(const struct dirent **a, const struct dirent **b)
 {
     static const char last[] = "@(.viaduct-*|result.json|spec.yaml|state|job|tls)";
@@ -210,7 +210,7 @@ static int by_removal(const struct dirent **a, const struct dirent **b)
 static void divide(const struct clean_subject *s, const char *path, struct clean_texts *own,
                    struct clean_texts *others);
 
-/* False: the folder cannot be read. */
+/* Divides each entry of the folder. False: the folder cannot be read. */
 static bool divide_entries(const struct clean_subject *s, const char *folder,
                            struct clean_texts *own, struct clean_texts *others)
 {
@@ -227,7 +227,7 @@ static bool divide_entries(const struct clean_subject *s, const char *folder,
     return count >= 0;
 }
 
-/* A folder that has only one owner is listed as one path. */
+/* Adds `path` or its parts to `own` and `others`. A folder with one owner is listed as one path. */
 static void divide(const struct clean_subject *s, const char *path, struct clean_texts *own,
                    struct clean_texts *others)
 {

@@ -89,7 +89,7 @@ static int show(const struct clean_subject *s, bool json, struct err *err)
 }
 
 /* ---- removing ---- */
-/* An older copy is what a resume takes if the newest one is damaged. */
+/* Verifies a copy that stays. If the newest one is damaged, a resume needs an older one. */
 static int verify(const char *copy, struct err *err)
 {
     struct ckpt_manifest m;
@@ -101,7 +101,7 @@ static int verify(const char *copy, struct err *err)
     return rc < 0 ? err_wrap(err, "nothing was removed, because %s is not valid", copy) : 0;
 }
 
-/* A live run must never see a part of a copy. */
+/* Renames a copy and then removes it, because a live run must never see a part of one. */
 static int remove_copy(const struct clean_subject *s, const char *copy, struct err *err)
 {
     char doomed[PATH_MAX + 40];
@@ -222,7 +222,7 @@ static bool print_received(void *arg, const char *text, size_t size, bool last)
     return fflush(stdout) == 0;
 }
 
-/* A run that answers is active, so --force has nothing to permit. */
+/* Asks a remote run to clean. One that answers is active, so --force has nothing to permit. */
 static int clean_remote(const struct args *a, const char *word, struct err *err)
 {
     struct msg_command m = {.action = ACTION_CLEAN, .json = args_value(a, "--json") != NULL};

@@ -27,18 +27,18 @@ struct checkup {
 /* ---- doctor.c: checks that need no spec ---- */
 /* Appends a finding that is OK, and has no texts yet. */
 struct finding *doctor_add(struct checkup *c, const char *name, bool needed, const char *matters);
-/* names: "Slurm|Slurm cluster". True: all are OK. */
+/* Runs the checks with these names, as in "Slurm|Slurm cluster". True: all are OK. */
 bool doctor_check(struct checkup *c, const char *names, bool needed);
-/* What every run needs; with `optional`, all other checks too. */
+/* Checks what every run needs; with `optional`, all other checks too. */
 void doctor_check_machine(struct checkup *c, bool optional);
 
 /* ---- doctor_spec.c ---- */
-/* What the spec of this command line needs on this machine. ERR_NOT_FOUND: no such --site. */
+/* Checks what this command's spec needs on this machine. ERR_NOT_FOUND: no such --site. */
 int doctor_check_spec(struct checkup *c, const struct job_spec *spec, const struct args *a,
                       struct err *err);
 
 /* ---- doctor_ssh.c ---- */
-/* The machines of the sites with `via: ssh`. site: one of them, or NULL for all. */
+/* Checks the machines of the sites with `via: ssh`. site: one of them, or NULL for all. */
 int doctor_check_ssh(struct checkup *c, const struct job_spec *spec, const char *site,
                      struct err *err);
 

@@ -45,7 +45,8 @@ static int test_kernels(struct board *b, const char *device, unsigned index, str
     return rc;
 }
 
-/* The cnn has every layer. Its second convolution is too wide for Viaduct's own kernel. */
+/* Tests a small built-in model on the device. The cnn has every layer. Its second convolution is
+ * too wide for Viaduct's own kernel. */
 static int test_model(struct device *d, bool convolves, struct err *err)
 {
     const struct model_config config = {.family = convolves ? MODEL_CNN : MODEL_MLP,
@@ -97,7 +98,7 @@ static void segment_of(const struct board *b, char out[COLL_SEGMENT_BYTES])
     coll_segment_name(out, "doctor", "gpus", (uint32_t)b->parent, 0, 0);
 }
 
-/* The child ends at once, so nothing here waits for an NCCL that hangs. */
+/* Tests NCCL between the GPUs. The child ends at once, so nothing waits for an NCCL that hangs. */
 static int test_links(struct board *b, const char *device, unsigned index, struct err *err)
 {
     static const struct tensor_desc tensor = {
@@ -148,7 +149,8 @@ static pid_t start(struct board *b, test_fn test, unsigned index)
     _exit(0);
 }
 
-/* Returns the child's signal, or 0. One that hangs in the driver may not die, so it is left. */
+/* Waits for the child, and returns its signal or 0. One that is late is killed but not awaited,
+ * because it may hang in the driver. */
 static int finish(pid_t child, uint64_t until_ms)
 {
     struct process_end end = {0};
@@ -160,7 +162,7 @@ static int finish(pid_t child, uint64_t until_ms)
     return MAX(end.signo, 0);
 }
 
-/* A crash comes first, because it makes the other children fail too. */
+/* Runs the test in children, and returns one error. A crash wins, as it makes the others fail. */
 static struct err run(struct board *b, test_fn test, unsigned children)
 {
     struct err first = ERR_INIT;

@@ -10,12 +10,12 @@ struct gpu_verdict {
     enum { GPU_NOT_TESTED, GPU_PASSED, GPU_FAILED } is;
     char text[600];
 };
-/* Each GPU is tested in a child, so a crash or a hang is a result too. Call it before this process
- * uses CUDA, which does not survive a fork. */
+/* Tests each GPU in a child, so a crash or a hang is a result too. Call it before this process uses
+ * CUDA, which does not survive a fork. */
 void doctor_test_gpus(struct gpu_verdict out[GPU_TESTS]);
 
 int doctor_open_gpu(unsigned index, struct device **out, struct err *err);
-/* Each GPU with its peers, and the cores and the NIC that its rank would get. */
+/* Prints each GPU with its peers, and the cores and the NIC that its rank would get. */
 void doctor_list_gpus(bool json);
 
 #endif

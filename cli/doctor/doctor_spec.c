@@ -79,7 +79,7 @@ static void check_files(struct checkup *c, const struct role *r, const struct ar
     free(job);
 }
 
-/* Lines of python/viaduct/doctor.py. Returns their number. */
+/* Adds findings for the lines of python/viaduct/doctor.py. Returns their number. */
 static unsigned read_python(struct checkup *c, char *said, bool needed)
 {
     unsigned count = 0;
@@ -97,7 +97,7 @@ static unsigned read_python(struct checkup *c, char *said, bool needed)
     return count;
 }
 
-/* False: the script's Python cannot be asked. */
+/* Checks the script's Python and its packages. False: that Python cannot be asked. */
 static bool check_python(struct checkup *c, const struct role *r, bool has_gpus)
 {
     const struct job_worker *w = &r->spec->worker;
@@ -139,7 +139,7 @@ static bool check_python(struct checkup *c, const struct role *r, bool has_gpus)
     return false;
 }
 
-/* said: a line "what is missing. How to get it" for each lack. */
+/* Adds the export's findings. said: a line "what is missing. How to get it" for each lack. */
 static void add_export(struct checkup *c, const struct role *r, const char *what, char *said)
 {
     unsigned count = 0;
@@ -174,7 +174,7 @@ static void check_export(struct checkup *c, const struct role *r)
     free(request);
 }
 
-/* True: ranks on this machine get GPUs. */
+/* Checks the GPUs, if a site here may use any. True: ranks on this machine get GPUs. */
 static bool check_gpus(struct checkup *c, const struct role *r)
 {
     struct node_gpus gpus;
@@ -208,7 +208,7 @@ static bool check_gpus(struct checkup *c, const struct role *r)
     return true;
 }
 
-/* The size that an own loop needs depends on its model, so little room is only a warning. */
+/* Checks shared memory. Little room only warns, because an own loop's need depends on its model. */
 static void check_shared_memory(struct checkup *c, const struct role *r)
 {
     static const char fix[] = "mount -o remount,size=8G /dev/shm; for a container --shm-size=8g; "
@@ -250,7 +250,7 @@ static void check_launchers(struct checkup *c, const struct role *r)
         lacks(f, "no kubectl on the PATH", "install it, and check that `kubectl get jobs` works");
 }
 
-/* Credentials that can only read would pass a listing. */
+/* Writes and deletes a file in the store, because read-only credentials would pass a listing. */
 static int try_store(const char *address, struct err *err)
 {
     char name[64], file[STORE_ADDRESS_BYTES];

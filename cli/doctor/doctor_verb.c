@@ -24,7 +24,7 @@ static void print_string(const char *before, const char *text)
     printf("%s%s", before, quoted);
 }
 
-/* Neighbours with one name, such as two stores, are one part. */
+/* Prints as JSON whether each part is OK. Neighbours with one name, like two stores, are one. */
 static void print_parts(const struct checkup *c)
 {
     for (unsigned i = 0; i < c->count;) {
@@ -63,7 +63,7 @@ static void print_json(const struct checkup *c)
     printf("]}\n");
 }
 
-/* A pipe gets whole lines, for grep. */
+/* Prints the text, wrapped on a terminal. A pipe gets whole lines, for grep. */
 static void print_text(int column, const char *text)
 {
     if (isatty(STDOUT_FILENO))
@@ -72,7 +72,7 @@ static void print_text(int column, const char *text)
         puts(text);
 }
 
-/* harmless: the word for what is absent, but stops no run. */
+/* Prints a finding and its fix. harmless: the word for what is absent, but stops no run. */
 static void print_finding(const struct finding *f, const char *harmless)
 {
     const char *state = f->state == OK || stops_a_run(f) ? state_names[f->state] : harmless;
@@ -117,7 +117,7 @@ static void print_other_sites(const struct job_spec *spec)
                    s->name);
 }
 
-/* Returns the exit code. spec NULL: all checks of the machine. */
+/* Runs and prints the checks, and returns the exit code. spec NULL: all checks of the machine. */
 static int examine(struct checkup *c, const struct job_spec *spec, const struct args *a)
 {
     struct err err = ERR_INIT;

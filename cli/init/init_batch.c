@@ -16,7 +16,7 @@ static const char *environment(const char *name)
     return getenv(name);
 }
 
-/* malloc; NULL: it is no batch script. */
+/* Returns the text of a batch script, which the caller frees. NULL: the file is none. */
 static char *read_script(const char *file)
 {
     struct stat st;
@@ -33,7 +33,8 @@ static char *read_script(const char *file)
     return NULL;
 }
 
-/* The paths of the script count from its folder, and those of the spec from the working folder. */
+/* Refuses a script that works in another folder. The paths of the script count from its folder, and
+ * those of the spec from the working folder. */
 static int check_folder(struct batch *b, struct err *err)
 {
     char here[PATH_MAX];
@@ -52,7 +53,7 @@ static int check_folder(struct batch *b, struct err *err)
     return 0;
 }
 
-/* People commit and send specs. */
+/* Drops the variables that seem secret, because people commit and send specs. */
 static void leave_out_secrets(struct batch *b)
 {
     char override[4096];

@@ -11,10 +11,11 @@ struct init_batch {
     char *args[BATCH_WORDS_MAX]; /* of the program, up to a NULL */
 };
 
-/* *out: NULL if `file` is no batch script; else for init_batch_close, also after an error. */
+/* Reads `file` into *out, which is NULL if it is no batch script. Else call init_batch_close, also
+ * after an error. */
 int init_batch_open(const char *file, char *const *args, struct init_batch **out, struct err *err);
 void init_batch_close(struct init_batch *b);
-/* The lines of the site below its name and `via`; malloc. */
+/* Returns the lines of the site below its name and `via`; malloc. */
 char *init_batch_site(struct init_batch *b);
 /* Leaves out the key that the loader has refused. False: no error is of such a key. */
 bool init_batch_yield(struct init_batch *b, const struct problems *problems);

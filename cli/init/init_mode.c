@@ -106,7 +106,7 @@ static void note_import(struct reading *r, const char *importer, const char *mod
     }
 }
 
-/* `import a, b.c` or `from a import b, c`. A word that names no module finds no file. */
+/* Notes the modules in `import a, b.c` or `from a import b, c`. Other words find no file. */
 static void note_imports(struct reading *r, const char *file, char *line)
 {
     static const char between[] = " \t\r,;()";
@@ -142,7 +142,7 @@ static void note_calls(struct reading *r, const char *line)
     }
 }
 
-/* `class Trainer:` or `class BaseTrainer(ABC):`, which no adapter knows. */
+/* Whether it is like `class Trainer:` or `class BaseTrainer(ABC):`, which no adapter knows. */
 static bool defines_own_trainer(const char *line)
 {
     if (strncmp(line, "class ", 6) != 0 || !strchr(line, ':'))

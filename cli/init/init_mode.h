@@ -13,13 +13,14 @@ struct init_mode {
     char resume_option[48]; /* such as --resume; "": none was found */
 };
 
-/* Also reads the modules beside it that it imports. args: of the program, up to a NULL. */
+/* Chooses a mode from the program and the modules beside it that it imports. args: of the program,
+ * up to a NULL. */
 struct init_mode init_mode_of(const char *program, enum init_program kind, char *const *args);
-/* A trainer that resumes with its own code needs no adapter. */
+/* Changes to torchrun if the trainer resumes with its own code, and so needs no adapter. */
 void init_mode_follow(struct init_mode *mode, const struct recipe *recipe);
 /* Chooses torchrun, unless the program calls Viaduct. */
 void init_mode_keep_unchanged(struct init_mode *mode, const char *why);
-/* On stderr. */
+/* Prints the chosen mode, its reason and what is left to do, on stderr. */
 void init_print_mode(const struct init_mode *mode, const struct recipe *recipe, bool has_args);
 /* Whether the PATH has a script of that name. path: PATH_MAX bytes. */
 bool init_find_command(const char *name, char *path);

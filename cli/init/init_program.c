@@ -8,7 +8,7 @@
 
 #define PLAIN "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789_./+-=*"
 
-/* dollar: is put before each dollar sign. */
+/* Prints a YAML scalar, quoted if necessary. dollar: is put before each dollar sign. */
 static void print_scalar(FILE *out, const char *word, const char *dollar)
 {
     if (*word && *word != '*' && !word[strspn(word, PLAIN)] && strcmp(word, "-") != 0 &&
@@ -25,7 +25,7 @@ static void print_scalar(FILE *out, const char *word, const char *dollar)
     free(quoted);
 }
 
-/* So that the loader gives the same word back, and replaces no variable in it. */
+/* Prints the word so that the loader gives it back unchanged, and replaces no variable in it. */
 static void print_word(FILE *out, const char *word)
 {
     print_scalar(out, word, "$");
@@ -72,8 +72,8 @@ static void print_args(FILE *out, const struct job_init *w, char *const *args,
     fputs("]", out);
 }
 
-/* A guessed option would fail only at the first restart, so it is a comment. So is a folder that
- * no argument names, unless a store needs it at once. */
+/* Prints resume_args and `checkpoint`. A guessed option would fail only at the first restart, so it
+ * is a comment. So is a folder that no argument names, unless a store needs it at once. */
 static void print_saves(FILE *out, const struct job_init *w, const struct recipe *r)
 {
     if (r->resumes) {

@@ -5,10 +5,11 @@
 #include "cli/batch/batch.h"
 #include "cli/init/recipe.h"
 
-/* args: of the program, up to a NULL. batch: NULL, or the script that they come from. */
+/* Prints the spec's head and its section `worker`. args: of the program, up to a NULL. batch: NULL,
+ * or the script that they come from. */
 void init_print_program(FILE *out, const struct job_init *what, char *const *args,
                         const struct recipe *recipe, struct batch *batch);
-/* One line for each key of that place, below `head` if there is any. */
+/* Prints one line for each key of that place, below `head` if there is any. */
 void init_print_items(FILE *out, struct batch *batch, enum batch_place place, const char *head,
                       const char *indent);
 

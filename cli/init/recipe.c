@@ -14,7 +14,7 @@
 static const char entry[] = "import sys; sys.path[:] = filter(None, sys.path); "
                             "from viaduct.recipes.answers import main; main(*sys.argv[1:])";
 
-/* The words of `question` are followed by the arguments and resume arguments of `w`. */
+/* Asks the program's Python. The arguments and resume arguments of `w` follow `question`. */
 static int ask(struct job_worker w, const char *const *question, unsigned count, char *out,
                size_t size, struct err *err)
 {
@@ -40,7 +40,7 @@ static int ask(struct job_worker w, const char *const *question, unsigned count,
     return rc;
 }
 
-/* Only a site on this machine shows that it has no GPU. */
+/* Whether no site trains on GPUs. With `gpus: auto`, only a site on this machine shows that. */
 static bool trains_on_cpus(const struct job_spec *spec)
 {
     struct gpu_list list;

@@ -20,7 +20,7 @@ struct recipe {
     struct recipe_words lacks; /* sentences: what the user must still do */
 };
 
-/* If Python gives no answer, `lacks` says so. */
+/* Asks Python how the program saves and resumes. If it gives no answer, `lacks` says so. */
 void recipe_propose(const struct job_spec *spec, struct recipe *out);
 /* Warns on stderr where the spec of an unchanged program contradicts the program. */
 void recipe_warn(const struct job *job);

@@ -30,9 +30,9 @@ int models_replicate(const struct models_command *c, struct err *err);
 int models_clone(const struct models_command *c, struct err *err);
 int models_restore(const struct models_command *c, struct err *err);
 int models_sync(const struct models_command *c, struct err *err);
-/* The COPY of the first three. */
+/* Parses and checks the argument COPY of the first three. */
 int models_check_copy(const struct args *a, struct registry_copy *copy, struct err *err);
-/* For `clone` and `restore`, before they create a registry. */
+/* Checks that a copy exists, before `clone` or `restore` creates a registry from it. */
 int models_check_origin(const char *root, const struct registry_copy *copy, struct err *err);
 void models_warn_of_copies(struct registry *r);
 
@@ -41,10 +41,10 @@ int models_grant(const struct models_command *c, struct err *err);
 int models_roles(const struct models_command *c, struct err *err);
 int models_open(const struct models_command *c, struct err *err);
 
-/* models_python.c: the verbs of python/viaduct/serve. These two return only after a failure. */
+/* models_python.c: these two become verbs of python/viaduct/serve, and return only on failure. */
 int models_serve(const struct models_command *c, struct err *err);
 int models_deploy(const struct models_command *c, struct err *err);
-/* verb: "limits", "canary" or "loaded". */
+/* Asks Python for a verdict on a version. verb: "limits", "canary" or "loaded". */
 int models_ask(const struct models_command *c, const char *verb, int64_t version,
                struct registry_verdict *out, struct err *err);
 

@@ -79,7 +79,7 @@ int models_check_origin(const char *root, const struct registry_copy *copy, stru
     return access(db, F_OK) == 0 ? 0 : registry_copy_probe(copy, err);
 }
 
-/* The copy of a private registry is private. */
+/* Creates the copy's folder with the registry's group and mode, so a private one stays private. */
 static int make_folder(const char *root, const char *copy, struct err *err)
 {
     char real[PATH_MAX];
@@ -103,7 +103,7 @@ static int note(const struct models_command *c, const char *action,
     return registry_note(c->r, action, "", 0, 0, text, err);
 }
 
-/* An absent copy stays on the list, and one that can never fit leaves it. */
+/* Syncs a new copy. An absent one stays on the list, and one that can never fit leaves it. */
 static int first_sync(const struct models_command *c, struct registry_copy *copy, struct err *err)
 {
     struct err ignored = ERR_INIT;
@@ -132,7 +132,8 @@ int models_replicate(const struct models_command *c, struct err *err)
     return first_sync(c, &copy, err);
 }
 
-/* A new registry is a clone until it has the whole history: it must not give a number twice. */
+/* Fills the registry from a copy, and links it `as` that. A new registry is a clone until it has
+ * the whole history: it must not give a number twice. */
 static int follow(const struct models_command *c, enum registry_link as, struct err *err)
 {
     struct registry_copy copy;

@@ -50,7 +50,7 @@ static int read_real(const struct args *a, const char *name, double least, doubl
                          least, most, text);
 }
 
-/* Python reads these, but a mistake must show before an alias moves. */
+/* Checks the options that Python reads, because a mistake must show before an alias moves. */
 static int check_options(const struct args *a, struct err *err)
 {
     const char *server = args_value(a, "--server");
@@ -83,7 +83,7 @@ static int note(const struct models_command *c, const struct promotion *p, const
                          err);
 }
 
-/* action: of the line in the log if the check passed. */
+/* Logs a verdict, as `action` if it passed. Else it refuses the promotion, unless forced. */
 static int settle(const struct models_command *c, const struct promotion *p, const char *action,
                   const char *what_failed, const struct registry_verdict *v, struct err *err)
 {
@@ -104,7 +104,7 @@ static int settle(const struct models_command *c, const struct promotion *p, con
     return 0;
 }
 
-/* *is_new: the version is about to replace the champion, or to be the first one. */
+/* Runs a promotion's checks. *is_new: the version is about to become the champion. */
 static int check(const struct models_command *c, struct promotion *p, bool *is_new, struct err *err)
 {
     struct registry_move *m = &p->move;
@@ -155,13 +155,13 @@ static void print_move(const struct args *a, const struct registry_move *m, int6
                from && from != to ? ", previously " : "", from && from != to ? was : "");
 }
 
-/* Without a server, no Python is needed. */
+/* Whether a server is named or runs. Without a server, no Python is needed. */
 static bool has_servers(const struct models_command *c)
 {
     return args_value(c->a, "--server") || models_servers(c, NULL);
 }
 
-/* A promotion that a server cannot load is taken back. A rollback stays. */
+/* Waits for the servers to load `to`. If one cannot, it takes back a promotion, but no rollback. */
 static int await_servers(const struct models_command *c, const struct registry_move *m,
                          int64_t from, int64_t to, struct err *err)
 {

@@ -50,7 +50,7 @@ static void words_of(const struct models_command *c, const char *verb, int64_t v
         add_option(w, passed_on[i], args_value(c->a, passed_on[i]));
 }
 
-/* The line is "passed TEXT", "failed TEXT", "unmeasured TEXT" or "error ERR_CODE TEXT". */
+/* Parses "passed|failed|unknown|unmeasured TEXT" or "error ERR_CODE TEXT". */
 static int read_verdict(const char *line, struct registry_verdict *out, struct err *err)
 {
     static const char *const outcomes[] = {[REGISTRY_PASSED] = "passed ",
@@ -81,7 +81,7 @@ int models_ask(const struct models_command *c, const char *verb, int64_t version
     return rc < 0 ? rc : read_verdict(line, out, err);
 }
 
-/* The section `serve` of --spec, or else `stored`, with the overrides. */
+/* Loads the section `serve` of --spec, or else `stored`, with the overrides. */
 static int load_settings(const struct args *a, const char *stored, struct job *job, struct err *err)
 {
     const char *spec = args_value(a, "--spec");
@@ -93,7 +93,8 @@ static int load_settings(const struct args *a, const char *stored, struct job *j
                 : job_load_serve(job, stored, a->override, a->override_count, err);
 }
 
-/* stored NULL: versions change, so Python applies the overrides to the settings of each. */
+/* Replaces this process with Python's verb. stored NULL: versions change, so Python applies the
+ * overrides to the settings of each. */
 static int become(const struct models_command *c, const char *verb, int64_t version,
                   const char *stored, struct err *err)
 {

@@ -50,9 +50,9 @@ int cli_ckpt_drill(const struct args *a); /* the exit code */
 /* ---- drill_copy.c ---- */
 /* Sets `found`, and the source of so many trials. */
 int drill_find(struct drill *d, struct err *err);
-/* Into FOLDER/restored, verified. After success the caller frees the manifest. */
+/* Restores the trial's copy into FOLDER/restored, verified. On success, free the manifest. */
 int drill_restore(struct trial *t, struct ckpt_manifest *m, struct err *err);
-/* The same for another site's checkpoint of the state `of`: from the same store, or else from
+/* Does the same for another site's checkpoint of the state `of`: from the same store, or else from
  * beside the copy or from the run. ERR_NOT_FOUND: there is none. */
 int drill_restore_site(const struct drill *d, const struct trial *t, const struct ckpt_meta *of,
                        const char *site, unsigned site_index, struct ckpt_manifest *m,
@@ -63,8 +63,8 @@ int drill_restore_site(const struct drill *d, const struct trial *t, const struc
 int drill_train(const struct drill *d, struct trial *t, struct ckpt_manifest *m, struct err *err);
 
 /* ---- drill_compare.c ---- */
-/* On GPUs, a line of the run's metrics has the mean loss since the last seal. Returns the steps of
- * those seals, and moves the goal on to one. NULL: the run has a line for each step. */
+/* Returns the steps of the run's seals, and moves the goal on to one. On GPUs, a line of its
+ * metrics has the mean loss since the last seal. NULL: the run has a line for each step. */
 json_t *drill_follow_seals(const struct drill *d, struct trial *t);
 /* Whether a line of the run has steps from both sides of the checkpoint. The drill's must too. */
 bool drill_is_between_lines(const struct drill *d, const struct trial *t);

@@ -14,7 +14,8 @@
 #define SEAL_GAP_MAX 1000      /* steps; a longer gap is one in the records */
 #define CHECKPOINTS_MAX 4096
 
-/* A site that comes or goes changes the batch of an own loop, and a drill keeps its sites. */
+/* Finds the trial's first step at which a site came or went. That changes the batch of an own loop,
+ * and a drill keeps its sites. */
 static void find_regrouping(const struct drill *d, struct trial *t)
 {
     char path[DRILL_PATH_BYTES], *line = NULL;
@@ -129,7 +130,7 @@ static int compare_losses(const struct drill *d, struct trial *t, const char *dr
 }
 
 /* ---- weights ---- */
-/* Of the parameters in a valid checkpoint of that run after so many steps. False: it has none. */
+/* Hashes the parameters in that run's valid checkpoint after so many steps. False: it has none. */
 static bool hash_parameters(const char *dir, uint64_t steps, uint8_t out[SHA256_BYTES])
 {
     struct err none = ERR_INIT;

@@ -25,7 +25,7 @@ static bool is_step(const char *name)
     return strncmp(name, "step-", 5) == 0 && name[5] && !name[5 + strspn(name + 5, "0123456789")];
 }
 
-/* Keeps the newest ones. */
+/* Adds a checkpoint to the trials, which keep only the newest ones. */
 static void offer(struct drill *d, const char *name)
 {
     struct trial t = {0};
@@ -64,7 +64,7 @@ static bool same_state(const struct backup_copy *a, const struct backup_copy *b)
     return a->branch == b->branch && a->steps == b->steps;
 }
 
-/* A store may have several runs, and --run chooses one. */
+/* Lists the store's copies of one run. A store may have several runs, and --run chooses one. */
 static int list_copies_of(const char *run_dir, const char *address, struct backup_catalog *c,
                           struct err *err)
 {
@@ -87,7 +87,8 @@ static int list_copies_of(const char *run_dir, const char *address, struct backu
                    address, run.path, run.job);
 }
 
-/* Several sites may upload one step. An upload that was cut counts only if none was finished. */
+/* Fills the trials from a store, with one copy for each step, which several sites may upload. An
+ * upload that was cut counts only if none was finished. */
 static int find_in_store(struct drill *d, struct err *err)
 {
     struct backup_catalog c = {0};
@@ -194,8 +195,8 @@ static int restore_if_same_state(struct trial *other, const struct ckpt_meta *of
     return err_wrap(err, "%s cannot be restored", other->source);
 }
 
-/* address: BRANCH/SITE/STEP of one copy, and then that of the other site's, which a hub may
- * have stored under its own name. */
+/* Replaces `address`, the BRANCH/SITE/STEP of one copy, with that of the other site's copy, which a
+ * hub may have stored under its own name. */
 static int find_site_in_store(char address[PATH_MAX], const struct ckpt_meta *of, const char *site,
                               unsigned site_index, struct err *err)
 {

@@ -58,7 +58,8 @@ static bool names_sites(const struct args *a)
     return false;
 }
 
-/* Other sites may lack the gateway that `coordinator` names. A drill needs none. */
+/* Loads the spec, if necessary without `coordinator`. Other sites may lack the gateway that it
+ * names, and a drill needs none. */
 static int load(struct training *g, const char *file, struct err *err)
 {
     int rc = load_with(g, file, NULL, err);
@@ -74,7 +75,8 @@ static bool trains(const struct training *g, unsigned site)
     return g->job.spec.sites[site].ranks && !(g->absent >> site & 1);
 }
 
-/* The batch of an own loop depends on the sites that take part. That of lanes does not. */
+/* Marks the sites that were absent at the checkpoint. The batch of an own loop depends on the sites
+ * that take part. That of lanes does not. */
 static int find_absent(struct training *g, struct err *err)
 {
     const struct job_spec *s = &g->job.spec;
@@ -102,7 +104,7 @@ static int find_absent(struct training *g, struct err *err)
     return 0;
 }
 
-/* All sites run on this machine, so it would read the data of each. */
+/* Refuses sources that this site may not read, because all sites of a drill run on this machine. */
 static int check_residency(const struct training *g, struct err *err)
 {
     const struct job_spec *s = &g->job.spec;
@@ -144,7 +146,8 @@ static const char *why_runs_spec(const struct training *g)
                : NULL;
 }
 
-/* A spec names a program, and others may be able to write a store or a copy. */
+/* Loads the spec of --spec or of the run. A manifest's counts only inside a run, because a spec
+ * names a program, and others may be able to write a store or a copy. */
 static int choose_spec(struct training *g, struct err *err)
 {
     const char *given = args_value(g->d->a, "--spec");
@@ -191,7 +194,7 @@ static const char *why_inexact(const struct training *g)
     return g->t->without.count ? "the random numbers and buffers of a site are missing" : NULL;
 }
 
-/* "NAME=JSON"; takes the value. The caller frees the text. */
+/* Returns "NAME=JSON", which the caller frees. Takes over the value. */
 static char *assignment(const char *name, json_t *value)
 {
     char *json = json_dumps(value, JSON_ENCODE_ANY), *text = NULL;
@@ -201,7 +204,7 @@ static char *assignment(const char *name, json_t *value)
     return text;
 }
 
-/* A residency may name only sites that the drill has. NULL: there are no sources. */
+/* Returns an override of data.sources whose residencies name only the drill's sites, or NULL. */
 static char *local_sources(const struct training *g)
 {
     const struct job_spec *s = &g->job.spec;
@@ -236,7 +239,7 @@ static json_t *local_sites(const struct training *g)
     return sites;
 }
 
-/* A run that has begun to prune must go on with it. */
+/* Returns the drill's section `export`: null, except that a run that prunes must go on with it. */
 static json_t *export_of(const struct training *g)
 {
     const struct job_spec *s = &g->job.spec;
@@ -247,7 +250,8 @@ static json_t *export_of(const struct training *g)
 }
 
 /* ---- the run directory ---- */
-/* A resume compares its spec with the manifest's, and may not drop a hub. */
+/* Publishes the manifest with the drill's sites, because a resume compares its spec with the
+ * manifest's, and may not drop a hub. */
 static int publish_with_local_sites(const struct training *g, const struct ckpt_manifest *from,
                                     const char *dir, struct err *err)
 {
@@ -287,8 +291,8 @@ static int place(const struct training *g, struct ckpt_manifest *m, unsigned sit
                : ckpt_publish(&fs_real, dir, m, err);
 }
 
-/* Shared memory has the job's ID in its names. Under the same ID, the drill would remove that of
- * the run, which may be training on this machine. */
+/* Places the checkpoints under a new job ID. Shared memory has the ID in its names, so the drill
+ * would otherwise remove that of the run, which may be training on this machine. */
 static int place_as_new_job(struct training *g, struct err *err)
 {
     const struct job_spec *s = &g->job.spec;

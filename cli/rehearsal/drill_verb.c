@@ -32,7 +32,7 @@ static int read_options(struct drill *d, struct err *err)
     return args_number(d->a, "--steps", STEPS_MAX, &d->steps, err);
 }
 
-/* That of --run, or the one in which the checkpoint lies. */
+/* Finds the run of --run, or the one in which the checkpoint lies. */
 static int find_run(struct drill *d, const struct trial *t, const char *job_id, struct err *err)
 {
     const char *given = args_value(d->a, "--run");
@@ -63,7 +63,8 @@ static int try_one(struct drill *d, struct trial *t, struct err *err)
     return rc;
 }
 
-/* A run that has ended has no steps behind its newest checkpoint. The one before it has. */
+/* Runs trials until one proves something. An ended run has no steps behind its newest
+ * checkpoint. */
 static int try_all(struct drill *d, struct err *err)
 {
     char path[PATH_MAX], top[PATH_MAX];

@@ -23,10 +23,10 @@ struct rehearsal_sites {
     unsigned ranks[REHEARSE_SITES_MAX];
     const struct job_site *of_spec[REHEARSE_SITES_MAX];
 };
-/* The first sites of the spec. most: ranks of each; 0: as suits this machine. Returns whether they
- * have all their ranks. */
+/* Chooses the first sites of the spec. most: ranks of each; 0: as suits this machine. Returns
+ * whether they have all their ranks. */
 bool sites_choose(const struct job_spec *spec, unsigned most, struct rehearsal_sites *out);
-/* The first that may use GPUs gets the whole machine. */
+/* Keeps one site, which gets the whole machine: the first that may use GPUs. */
 void sites_keep_one(const struct job_spec *spec, struct rehearsal_sites *s);
 unsigned sites_threads(const struct rehearsal_sites *s, unsigned site);
 json_t *sites_json(const struct rehearsal_sites *s); /* as the value of `sites` */

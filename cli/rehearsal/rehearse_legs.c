@@ -160,7 +160,7 @@ static json_t *first_leg(const struct job_spec *spec, const struct rehearsal_sit
                : json_pack("{sssi}", "leg", "first-save", "views", 1);
 }
 
-/* Replaces *answer with that of the last call. */
+/* Runs each leg that the answers ask for, and replaces *answer with that of the last call. */
 static int run_legs(const struct rehearsal *r, const struct rehearsal_sites *sites, json_t **answer,
                     struct err *err)
 {

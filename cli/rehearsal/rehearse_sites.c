@@ -8,8 +8,8 @@
 
 #define FEW_RANKS 2
 
-/* The sites divide the GPUs, since a sharded model may need all their memory. With one GPU, a
- * second rank would ask for a GPU that is not there. */
+/* Returns a site's ranks on this machine. The sites divide the GPUs, since a sharded model may need
+ * all their memory. With one GPU, a second rank would ask for one that is not there. */
 static unsigned ranks_here(const struct job_spec *spec, unsigned site, unsigned sites)
 {
     struct node_gpus gpus;

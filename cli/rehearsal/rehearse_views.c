@@ -13,7 +13,7 @@
 #include "jobs/jobs.h"
 #include "jobs/launch/launch.h"
 
-/* The real path of checkpoint.folder, whose last parts need not exist. */
+/* Finds the real path of checkpoint.folder, whose last parts need not exist. */
 static int find_saves(const struct job_spec *spec, char out[PATH_MAX], struct err *err)
 {
     char whole[2 * PATH_MAX], next[3 * PATH_MAX], *rest = whole;
@@ -48,7 +48,8 @@ static json_t *describe(const struct scratch *s, const struct job *job, const ch
                      "folders", folders, "saves", saves, "named", named);
 }
 
-/* Its signals stay blocked, so it removes the scratch however the command ends. */
+/* Holds a scratch open in a child until `link` closes. Its signals stay blocked, so it removes the
+ * scratch however the command ends. */
 static void hold(const struct job *job, const char *saves, int link)
 {
     struct scratch s;

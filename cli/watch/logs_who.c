@@ -40,7 +40,8 @@ static bool names_rank_of(const char *who, const struct job_site *site)
     return !who || names_one_of(who, "worker", site, site->ranks);
 }
 
-/* Servers are numbered over the whole run, so "ps SITE/I" may be any of them. */
+/* Whether `who` may be a process of the site. Servers are numbered over the whole run, so "ps
+ * SITE/I" may be any of them. */
 static bool names_process_of(const char *who, const struct job_site *site)
 {
     char agent[120];
@@ -89,7 +90,7 @@ static int refuse(const char *who, const struct job_spec *spec, struct err *err)
                    who, ranks);
 }
 
-/* Returns whether it has printed a cause. */
+/* Prints why output of a joined site is not here. Returns whether it has printed a cause. */
 static bool explain_joined(const char *run_dir, const struct job_spec *spec,
                            const struct job_site *site, const struct logs_found *found)
 {

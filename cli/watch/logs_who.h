@@ -4,7 +4,7 @@
 
 #include "lib/base/err.h"
 
-/* "worker onprem/0" is itself, one of "worker", of "onprem" and of "onprem/0". */
+/* Whether `who` names the service. "worker onprem/0" is also "worker", "onprem" and "onprem/0". */
 bool logs_is_of(const char *service, const char *who);
 
 struct logs_found {

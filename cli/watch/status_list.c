@@ -19,7 +19,7 @@ static int may_be_run(const struct dirent *e)
            (e->d_type == DT_DIR || e->d_type == DT_LNK || e->d_type == DT_UNKNOWN);
 }
 
-/* A run that waits for its first Slurm job has no state yet. */
+/* Whether the folder is a run, or one that waits for its first Slurm job and has no state yet. */
 static bool is_run(const char *dir)
 {
     struct rundir run;

@@ -134,7 +134,7 @@ void file_list_sha256(const struct file_list *list, const char *skip, char out[S
     page_free(&p);
 }
 
-/* 0, or -errno; *reading: which side failed. */
+/* Copies and syncs all bytes. Returns 0 or -errno; *reading: which side failed. */
 static int copy_bytes(int from, int to, bool *reading)
 {
     const struct fs *fs = &fs_real;

@@ -34,7 +34,7 @@ void file_list_print(const struct file_list *list, const char *skip, struct page
 /* One hash for all files outside `skip`: that of the only file, or else that of their text. */
 void file_list_sha256(const struct file_list *list, const char *skip, char out[SHA256_HEX]);
 
-/* Synced; `to` must not exist. */
+/* Copies a file and syncs the copy. `to` must not exist. */
 int file_copy(const char *from, const char *to, struct err *err);
 
 #endif

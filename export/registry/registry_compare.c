@@ -43,7 +43,7 @@ static void judge_scores(const struct comparison *c, const struct registry_versi
     say(out, c->gate.passed ? REGISTRY_PASSED : REGISTRY_FAILED, text);
 }
 
-/* Higher is better. */
+/* Judges the candidate's recorded metric against the champion's. Higher is better. */
 static void judge_recorded(const char *metric, double candidate, double champion, double max_drop,
                            struct registry_verdict *out)
 {
@@ -53,7 +53,7 @@ static void judge_recorded(const char *metric, double candidate, double champion
     say(out, candidate - champion >= -max_drop ? REGISTRY_PASSED : REGISTRY_FAILED, text);
 }
 
-/* Only the script can compute its own metric. */
+/* Judges a metric that only the script can compute, by its recorded scores on the same samples. */
 static void judge_custom(const struct registry_version *v, const struct registry_version *champion,
                          double max_drop, struct registry_verdict *out)
 {
@@ -185,7 +185,7 @@ static int measure(const char *root, const struct registry_version *v,
     return rc;
 }
 
-/* Of the names, whichever editor has saved them. */
+/* Hashes the version's class names, with the same result whichever editor has saved them. */
 static int labels_sha256(const char *root, const struct registry_version *v, char out[SHA256_HEX])
 {
     char dir[PATH_MAX], file[PATH_MAX];
@@ -206,7 +206,7 @@ static int labels_sha256(const char *root, const struct registry_version *v, cha
     return 0;
 }
 
-/* Scores do not show class names in a wrong order. */
+/* Whether two versions have different class names. Scores do not show a wrong order of them. */
 static bool labels_differ(const char *root, const struct registry_version *a,
                           const struct registry_version *b)
 {

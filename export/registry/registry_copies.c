@@ -110,7 +110,7 @@ int registry_link(struct registry *r, const struct registry_copy *c, enum regist
     return rc;
 }
 
-/* Servers watch the database, so it changes only with news. */
+/* Writes the row only if it changes, because servers watch the database. */
 int registry_copy_record(struct registry *r, const struct registry_copy *c, int64_t lines,
                          const char *failure, struct err *err)
 {

@@ -15,7 +15,7 @@ int copy_list(const char *copy, struct store_files *out, struct err *err);
 int copy_read(const char *copy, const char *name, void **out, size_t *size_bytes, struct err *err);
 int copy_write(const char *copy, const char *name, const struct page *text, struct err *err);
 int copy_delete(const char *copy, const char *name, struct err *err);
-/* Of the files below COPY/folder. */
+/* Sends the files from `dir` to COPY/folder. */
 int copy_send(const char *copy, const char *folder, const char *dir,
               const struct store_files *files, struct err *err);
 int copy_get(const char *copy, const char *folder, const char *dir, const struct store_files *files,
@@ -31,7 +31,8 @@ struct transfer {
     bool thorough;             /* reads what seems to be there, on both sides */
     unsigned sent, fetched;
 };
-/* is_new: the registry has no such version yet; the copy's history has none. */
+/* These two fetch and send a version's files, unless the other side has them. is_new: the registry
+ * has no such version yet; the copy's history has none. */
 int transfer_fetch(struct transfer *t, const struct registry_version *v, bool is_new,
                    struct err *err);
 int transfer_send(struct transfer *t, const struct registry_version *v, bool is_new,
@@ -44,7 +45,7 @@ int registry_receive(struct registry *r, const struct history *theirs, struct hi
                      int64_t *lines, struct err *err);
 
 /* ---- registry_copies.c ---- */
-/* failure: NULL if the copy has these lines now. */
+/* Records the outcome of a sync. failure: NULL if the copy has these lines now. */
 int registry_copy_record(struct registry *r, const struct registry_copy *c, int64_t lines,
                          const char *failure, struct err *err);
 

@@ -42,7 +42,7 @@ int registry_opens(const char *root, const struct registry_version *v, struct cr
     return model_is_encrypted(dir) ? crypt_folder_walk(dir, file_opens, keys, err) : 0;
 }
 
-/* Those of the version's run, if this user has it here, and those of the environment. */
+/* Collects the keys of the environment, and of the version's run if this user has it here. */
 static int keys_of(const struct registry_version *v, struct crypt_keys *keys, struct err *err)
 {
     char inside[PATH_MAX];
@@ -58,7 +58,7 @@ static int keys_of(const struct registry_version *v, struct crypt_keys *keys, st
     return 0;
 }
 
-/* to NULL: only tries the keys. */
+/* Decrypts the version's files into `to`, and verifies the model. to NULL: only tries the keys. */
 static int decrypt_files(const char *root, const struct registry_version *v, const char *dir,
                          const char *to, struct file_list *list, struct err *err)
 {

@@ -23,7 +23,7 @@
 #define ABANDONED_S 86400 /* where no lock shows that the owner lives */
 
 /* ---- the model's files ---- */
-/* The folder of an ONNX file may hold the same weights in other formats too. */
+/* Lists the model's own files. An ONNX file's folder may hold the weights in other formats too. */
 static int list_model(const char *dir, const struct registry_version *v, struct file_list *list,
                       struct err *err)
 {
@@ -73,8 +73,8 @@ int version_identify(const struct version_source *from, struct registry_version 
     return rc;
 }
 
-/* The same bytes under another name, or a copy where there are no hard links, or where the store's
- * file is closed to servers and belongs to another user. */
+/* Makes a hard link. It copies instead where there are none, or where the store's file is closed to
+ * servers and belongs to another user. */
 static int link_file(const char *root, const char *from, const char *to, struct err *err)
 {
     if (link(from, to) == 0) {
@@ -150,7 +150,7 @@ int version_verify_model(const char *dir, const struct registry_version *v, stru
     return rc;
 }
 
-/* Both are sorted texts of sha256sum. */
+/* Reports the first difference between two sorted texts of sha256sum. */
 static int compare_sums(const char *dir, const char *want, const char *have, struct err *err)
 {
     const size_t name_at = SHA256_HEX + 1;
@@ -191,7 +191,7 @@ static void drop_sums_of_samples(char *sums)
     }
 }
 
-/* A copy brings both the list and its hash. */
+/* Whether each line has room for a hash and a name. A copy brings both the list and its hash. */
 static bool has_form_of_sums(const char *line)
 {
     for (size_t n; *line; line += n + 1)
@@ -350,7 +350,7 @@ int incoming_fill(const char *root, struct incoming *in, const struct version_so
     return encrypted ? 0 : check_model(from->model, in->files, v, err);
 }
 
-/* version.json and SHA256SUMS. With them a folder explains itself, also as a copy elsewhere. */
+/* Writes version.json and SHA256SUMS, with which a folder explains itself, also as a copy. */
 static int describe(const char *root, const char *copy, struct file_list *files,
                     const struct registry_version *v, char sha256[SHA256_HEX], struct err *err)
 {

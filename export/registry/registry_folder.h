@@ -36,7 +36,7 @@ struct file_list;
 int samples_copy(const char *root, const struct file_list *list, const char *from, const char *to,
                  struct err *err);
 
-/* A version that came from a copy without its samples has a file N.no-samples beside it. */
+/* Marks a version that came from a copy without its samples, by a file N.no-samples beside it. */
 int samples_mark_absent(const char *root, const struct registry_version *v, struct err *err);
 bool samples_are_absent(const char *root, const struct registry_version *v);
 /* Copies those of the version's folder `from`, if it has any, to the version's folder `to`. */
@@ -59,26 +59,27 @@ struct incoming {
     int lock_fd;
     struct file_list *files;
 };
-/* Under the registry's lock. Removes the copies of processes that died. */
+/* Makes a folder for a new copy, and removes those of dead processes. Hold the registry's lock. */
 int incoming_open(const char *root, struct incoming *in, struct err *err);
 int incoming_fill(const char *root, struct incoming *in, const struct version_source *from,
                   const struct registry_version *v, struct err *err);
-/* Under the lock, once v has its number. Sets v->files_sha256, or for a repair checks it. */
+/* Describes the copy, and moves it into the store: under the lock, once v has its number. Sets
+ * v->files_sha256, or for a repair checks it. */
 int incoming_publish(const char *root, struct incoming *in, struct registry_version *v,
                      bool repairs, struct err *err);
-/* The same for a folder that is complete and verified. */
+/* Moves a folder that is complete and verified into the store, also under the lock. */
 int incoming_place(const char *root, struct incoming *in, const struct registry_version *v,
                    struct err *err);
 void incoming_close(struct incoming *in); /* also of a zeroed one */
 
 int version_dir(const char *root, const struct registry_version *v, char out[PATH_MAX],
                 struct err *err);
-/* ERR_CORRUPT unless the store holds exactly the version's files. Samples do not count where they
- * are absent, nor for a user who may not read them. */
+/* Returns ERR_CORRUPT unless the store holds exactly the version's files. Samples do not count
+ * where they are absent, nor for a user who may not read them. */
 int version_verify(const char *root, const struct registry_version *v, struct err *err);
 int version_verify_folder(const char *dir, const struct registry_version *v, bool with_samples,
                           struct err *err);
-/* The model's files under a second name, for a server; and the check of that folder. */
+/* These two give the model's files a second name, for a server, and check that folder. */
 int version_link_model(const char *root, const struct registry_version *v, const char *to,
                        struct err *err);
 int version_verify_model(const char *dir, const struct registry_version *v, struct err *err);

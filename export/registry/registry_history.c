@@ -15,7 +15,7 @@ void history_fini(struct history *h)
     *h = (struct history){0};
 }
 
-/* The room is the next power of two. */
+/* Returns the array with room for one more item. It grows to the next power of two. */
 static void *with_room(void *items, size_t count, size_t item_bytes)
 {
     void *more = count & (count - 1) ? items : realloc(items, (count ? 2 * count : 1) * item_bytes);

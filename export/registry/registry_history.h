@@ -40,7 +40,8 @@ const struct registry_version *history_version(const struct history *h, const ch
                                                int64_t version);
 /* For a history in the order of one registry's log: completes those events whose order is 0. */
 int history_derive(struct history *h, struct err *err);
-/* ERR_CONFLICT: they have no common start, or gave one number to two versions. */
+/* Adds the versions and events that `into` lacks. ERR_CONFLICT: they have no common start, or gave
+ * one number to two versions. */
 int history_merge(struct history *into, const struct history *other, struct err *err);
 
 static inline bool moves_same_alias(const struct registry_audit *a, const struct registry_audit *b)
@@ -53,8 +54,9 @@ struct alias_stack {
     size_t depth;
     int64_t version[HISTORY_MOVES_MAX];
 };
-/* Of the alias that `move` names. A rollback takes back the promotion that it saw, and overrules
- * each promotion that was made without knowing of it. Of two promotions, the later is on top. */
+/* Computes the stack of the alias that `move` names. A rollback takes back the promotion that it
+ * saw, and overrules each promotion that was made without knowing of it. Of two promotions, the
+ * later is on top. */
 int history_stack(const struct history *h, const struct registry_audit *move,
                   struct alias_stack *out, struct err *err);
 
@@ -62,7 +64,7 @@ int history_stack(const struct history *h, const struct registry_audit *move,
 void event_encode(const struct event *e, struct page *p);
 int event_decode(const char *text, struct event *out, struct err *err);
 void history_encode(const struct history *h, struct page *p);
-/* Call history_fini in every case. */
+/* Parses a history from JSON. Call history_fini in every case. */
 int history_decode(const void *text, size_t size, struct history *out, struct err *err);
 
 #endif

@@ -43,7 +43,8 @@ void history_encode(const struct history *h, struct page *p)
     CHECK(!p->failed);
 }
 
-/* A text may have grown: JSON has three bytes for each byte that is no UTF-8. */
+/* Fills a row from a JSON object. A text is cut if it has grown: JSON has three bytes for each byte
+ * that is no UTF-8. */
 static bool read_row(const json_t *o, const struct field *fields, unsigned count, void *row)
 {
     for (const struct field *f = fields; f < fields + count; f++) {
@@ -61,7 +62,7 @@ static bool read_row(const json_t *o, const struct field *fields, unsigned count
     return true;
 }
 
-/* None, one, or several in a row. */
+/* Whether the text is no hash, one, or several in a row. */
 static bool are_hashes(const char *text)
 {
     size_t n = strspn(text, "0123456789abcdef");

@@ -31,7 +31,8 @@ static void see_line(void *arg, const struct registry_audit *a)
     }
 }
 
-/* A broken chain is for `models verify` to report, and must not prevent a repair. */
+/* Finds the model's newest leader in the log. A broken chain is for `models verify` to report, and
+ * must not prevent a repair. */
 static int find_newest(struct registry *r, struct newest *n, struct err *err)
 {
     return registry_db_notes(r->db, ACTION, n->model, see_line, n, err);
@@ -45,7 +46,7 @@ uint32_t registry_leader(struct registry *r, const char *model, const char *job)
     return n.leader;
 }
 
-/* A recovery run stands for its first run. False: the folder has only an export. */
+/* Opens the folder's run; for a recovery run, its first run. False: it has only an export. */
 static bool find_run(const char *dir, struct rundir *run)
 {
     char path[PATH_MAX];
@@ -58,7 +59,7 @@ static bool find_run(const char *dir, struct rundir *run)
            rundir_look(run, dir, &none) == 0;
 }
 
-/* A person has continued the run from a checkpoint since then: see backup_begin_branch. */
+/* Whether a person has continued the run from a checkpoint since then: see backup_begin_branch. */
 static bool has_branched_since(const struct rundir *run, const char *at)
 {
     char path[PATH_MAX];

@@ -62,9 +62,10 @@ static void release(struct registry_lock *l)
     pthread_mutex_unlock(&l->mutex);
 }
 
-/* A POSIX lock that reaches the server makes NFS forget what it has cached. Without one, an open
- * renews the size. But NFS keeps the pages of a file that is open for writing, until they are
- * dropped. This must precede SQLite's lock, because the close would release that lock. */
+/* Drops the file's cached pages. A POSIX lock that reaches the server makes NFS forget what it has
+ * cached. Without one, an open renews the size. But NFS keeps the pages of a file that is open for
+ * writing, until they are dropped. This must precede SQLite's lock, because the close would release
+ * that lock. */
 static void drop_cached_pages(const char *path)
 {
     const int fd = open(path, O_RDONLY | O_CLOEXEC);
@@ -79,7 +80,7 @@ static const struct methods *methods_of(const sqlite3_file *file)
     return (const struct methods *)file->pMethods;
 }
 
-/* A process that cannot create the folder may still read. */
+/* Takes the folder and SQLite's shared lock. A process that cannot create the folder may read. */
 static int lock_to_read(struct registry_lock *l, sqlite3_file *file)
 {
     pthread_mutex_lock(&l->mutex);
@@ -103,7 +104,7 @@ static int lock_to_read(struct registry_lock *l, sqlite3_file *file)
     return rc;
 }
 
-/* A process that has stalled, as by Ctrl-Z, may have lost the folder. */
+/* Renews the folder, and returns whether it is ours. A stall, as by Ctrl-Z, may have lost it. */
 static bool holds(struct registry_lock *l)
 {
     pthread_mutex_lock(&l->mutex);
@@ -164,7 +165,8 @@ static int open_guarded(sqlite3_vfs *vfs, const char *name, sqlite3_file *file, 
     return rc;
 }
 
-/* A commit and a rollback both end by deleting the journal, which may be a later holder's. */
+/* Deletes the journal, as a commit and a rollback do at their end, but only while the folder is
+ * ours. Otherwise it may be a later holder's. */
 static int delete_while_held(sqlite3_vfs *vfs, const char *name, int syncs_folder)
 {
     struct registry_lock *l = (struct registry_lock *)vfs;

@@ -13,7 +13,7 @@ struct sqlite3;
  * unchanged. The caller frees both *db and *out, also after a failure. */
 int registry_lock_open(const char *path, struct sqlite3 **db, int flags, const char *vfs,
                        uint64_t abandoned_ms, struct registry_lock **out);
-/* Call it after sqlite3_close. Takes NULL. */
+/* Releases and frees the lock. Call it after sqlite3_close. Takes NULL. */
 void registry_lock_free(struct registry_lock *l);
 
 #endif

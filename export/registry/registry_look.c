@@ -81,7 +81,7 @@ static int verify_version(void *arg, const struct registry_version *v, const cha
     return 0;
 }
 
-/* Wrong, unless it is moved or rendered meanwhile: then what it is now counts. */
+/* Verifies what is rendered for an alias, and again if it is moved or rendered meanwhile. */
 static int verify_alias(void *arg, const struct standing *s, struct err *err)
 {
     struct verify *to = arg;

@@ -59,7 +59,7 @@ int copy_delete(const char *copy, const char *name, struct err *err)
                                                 : err_errno(err, errno, "cannot remove %s", path);
 }
 
-/* Samples are only for those who may write `top`. */
+/* Creates the folders of the files. Samples are only for those who may write `top`. */
 static int make_folders(const char *top, const char *dir, const struct store_files *files,
                         struct err *err)
 {

@@ -64,7 +64,7 @@ static void note_conflict(struct reception *g, const struct registry_audit *move
     history_add_event(&g->conflicts, &(struct event){.line = *move});
 }
 
-/* A move that began at another version stays in the log, but moves nothing. */
+/* Applies and logs an event. A move that began at another version is logged, but moves nothing. */
 static int add_event(struct reception *g, const struct event *e, struct err *err)
 {
     struct registry_audit a = e->line;
@@ -86,7 +86,7 @@ static int add_event(struct reception *g, const struct event *e, struct err *err
     return append(g, &a, e, err);
 }
 
-/* How much of the alias's stack is as it should be. */
+/* Returns how much of the alias's stack is as it should be. */
 static int common_depth(struct reception *g, const struct registry_audit *move, int64_t *depth,
                         struct err *err)
 {
@@ -144,7 +144,8 @@ static bool is_last_move(const struct history *h, size_t i)
     return *h->event[i].line.alias;
 }
 
-/* An earlier release may have settled such an alias in another way, so each sync checks it. */
+/* Whether event i moves an alias without knowing of an earlier move. An earlier release may have
+ * settled such an alias in another way, so each sync checks it. */
 static bool begins_alias_again(const struct history *h, size_t i)
 {
     for (size_t k = 0; *h->event[i].line.alias && !*h->event[i].after && k < i; k++)

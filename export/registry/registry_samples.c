@@ -14,7 +14,7 @@
 
 #define ABSENT ".no-samples"
 
-/* Of S_IRGRP for `group` and S_IROTH, those with which one can reach and read the file. */
+/* Returns those of S_IRGRP for `group` and S_IROTH with which one can reach and read the file. */
 static mode_t readers_of(const char *file, gid_t group)
 {
     char path[PATH_MAX];
@@ -33,7 +33,7 @@ static mode_t readers_of(const char *file, gid_t group)
     return readers;
 }
 
-/* A file system without modes, such as exFAT, refuses chmod. Its mount decides. */
+/* Calls chmod, and accepts a refusal: on a file system such as exFAT, the mount decides. */
 static int set_mode(const char *path, mode_t mode, struct err *err)
 {
     return chmod(path, mode) == 0 || errno == EPERM || errno == ENOTSUP || errno == ENOSYS

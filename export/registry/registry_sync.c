@@ -86,8 +86,9 @@ static int write_history(struct exchange *x, char name[NAME_BYTES], struct err *
     return rc;
 }
 
-/* A file goes only when a larger one has all its events. A damaged one may have been the only one
- * with another site's rollback, so it is reported until a person asks for the repair. */
+/* Writes our history to the copy, if it has more. A file goes only when a larger one has all its
+ * events. A damaged one may have been the only one with another site's rollback, so it is reported
+ * until a person asks for the repair. */
 static int push_history(struct exchange *x, struct err *err)
 {
     char written[NAME_BYTES] = "";

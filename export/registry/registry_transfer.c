@@ -19,7 +19,7 @@ static bool is_sample(const struct store_file *f)
     return strncmp(f->name, VERSION_EVALUATION "/", sizeof VERSION_EVALUATION) == 0;
 }
 
-/* Returns whether there were any. */
+/* Removes the samples from the list. Returns whether there were any. */
 static bool drop_samples(struct store_files *files)
 {
     uint32_t kept = 0, before = files->count;
@@ -30,7 +30,7 @@ static bool drop_samples(struct store_files *files)
     return kept < before;
 }
 
-/* Without what a cut upload of rclone leaves. */
+/* Returns the files below the folder, without what a cut upload of rclone leaves. */
 static struct store_files files_below(const struct store_files *all, const char *folder)
 {
     struct store_files found = {.file = calloc(all->count + 1, sizeof *found.file)};
@@ -48,7 +48,7 @@ static struct store_files files_below(const struct store_files *all, const char 
 }
 
 /* ---- from the copy ---- */
-/* Under the lock. Another command may have given the number away meanwhile. */
+/* Places a fetched version, under the lock. Another command may have taken its number meanwhile. */
 static int publish(struct registry *r, struct incoming *in, const struct registry_version *v,
                    bool with_samples, struct err *err)
 {

@@ -34,7 +34,7 @@ static void keep_first(struct scratch_folders *f, unsigned count)
         free(f->path[--f->count]);
 }
 
-/* may_widen: it may take the place of folders below it. */
+/* Adds a real path, unless it is covered. may_widen: it may take the place of folders below it. */
 static void add_real(struct scratch_folders *f, const char *real, bool may_widen)
 {
     if (!*real || is_kept(f, real) || f->count == SCRATCH_FOLDERS_MAX)
@@ -50,7 +50,7 @@ static void add_real(struct scratch_folders *f, const char *real, bool may_widen
     CHECK(f->path[f->count++] != NULL);
 }
 
-/* The folder of that path, or the one that has a file of that name. */
+/* Adds the folder of that path, or the one that has a file of that name. */
 static void add_folder(struct scratch_folders *f, const char *path, bool may_widen)
 {
     char real[PATH_MAX];
@@ -64,7 +64,7 @@ static void add_folder(struct scratch_folders *f, const char *path, bool may_wid
     add_real(f, real, may_widen);
 }
 
-/* "--out=PATH" and "PATH" */
+/* Returns the PATH of "--out=PATH" or of "PATH". */
 static const char *path_in_argument(const char *argument)
 {
     const char *equals = *argument == '/' ? NULL : strchr(argument, '=');
@@ -95,7 +95,8 @@ void scratch_each_named(const struct job_worker *w, scratch_visit *visit, void *
         closedir(d);
 }
 
-/* On a cluster, the results often lie on another file system, behind a link or an argument. */
+/* Adds a folder behind a link or an argument: a cluster often has results on another file
+ * system. */
 static void add_outlying(const char *real, void *folders)
 {
     add_folder(folders, real, false);
@@ -152,7 +153,7 @@ static int make_place(struct scratch *s, struct err *err)
     return 0;
 }
 
-/* The folders that must be protected. more: a real path, or "". */
+/* Lists the folders that must be protected. more: a real path, or "". */
 static int keep_needed(struct scratch *s, const struct job_worker *w, const char *more,
                        struct err *err)
 {

@@ -32,7 +32,7 @@ static bool has(const char *folder, const char *name)
     return access(path, F_OK) == 0;
 }
 
-/* Large, and no place for a script's results: environments, Git's folder, runs. */
+/* Whether a folder is only linked: environments, .git and runs are large, and get no results. */
 static bool is_linked(const char *folder)
 {
     return strcmp(strrchr(folder, '/'), "/.git") == 0 || has(folder, "pyvenv.cfg") ||

@@ -22,7 +22,7 @@ static bool write_text(const char *path, const char *text)
     return written;
 }
 
-/* An ordinary user needs a user namespace to mount, and keeps the same IDs in it. */
+/* Enters a mount namespace. An ordinary user also needs a user namespace, and keeps its IDs. */
 static bool enter_namespace(void)
 {
     char user[40], group[40];
@@ -36,7 +36,7 @@ static bool enter_namespace(void)
            mount(NULL, "/", NULL, MS_REC | MS_SLAVE, NULL) == 0;
 }
 
-/* An overlay would hide them. */
+/* Whether anything is mounted below the folder. An overlay would hide them. */
 static bool has_mounts_below(const char *folder)
 {
     FILE *table = setmntent("/proc/self/mounts", "re");
@@ -65,7 +65,7 @@ static int open_layer(const char *place, const char *name, unsigned number, mode
     return mkdir(path, mode) == 0 ? open(path, O_PATH | O_CLOEXEC) : -1;
 }
 
-/* By descriptors, because the options of a mount cannot hold every path. */
+/* Mounts an overlay on the folder, by descriptors, because the options cannot hold every path. */
 static bool mount_over(const char *place, const char *folder, unsigned number)
 {
     char options[200];
@@ -91,7 +91,7 @@ static bool mount_over(const char *place, const char *folder, unsigned number)
     return mounted;
 }
 
-/* In a child, because a process cannot leave a namespace that turns out to be useless. */
+/* Tries the overlays in a child, because a process cannot leave a namespace that proves useless. */
 static bool is_allowed(const char *place, const struct scratch_folders *f, unsigned needed)
 {
     struct process_end end = {.code = 1};

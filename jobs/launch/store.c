@@ -20,8 +20,9 @@
 #define LOOK_MS 20
 
 /* ---- the port ---- */
-/* Both the bound socket and the server have SO_REUSEADDR. Linux then lets the server bind, and
- * still passes over the port when anybody asks for a free one. */
+/* Returns a socket that is bound to a free port, or -1. Both the bound socket and the server have
+ * SO_REUSEADDR. Linux then lets the server bind, and still passes over the port when anybody asks
+ * for a free one. */
 static int bind_any(int family, uint16_t *port)
 {
     union {
@@ -56,7 +57,7 @@ int store_reserve(uint16_t *port, int *fd, struct err *err)
 }
 
 /* ---- the files ---- */
-/* No name of a site has a dot. A new start of the run removes all files `gang-*`. */
+/* Gives a writer's file. No name of a site has a dot. A new start removes all files `gang-*`. */
 static void path_of(const struct store_board *b, unsigned writer, char out[PATH_MAX])
 {
     snprintf(out, PATH_MAX, "%s/state/gang-%s.store.%u", b->run_dir, b->site, writer);
@@ -110,7 +111,7 @@ static int wait_for(const struct store_board *b, unsigned rank, struct store_add
     return 0;
 }
 
-/* MPI does not number hosts. They count in the order of their first ranks. */
+/* Numbers the hosts in the order of their first ranks, because MPI does not number them. */
 static int count_nodes(const struct store_board *b, const char *own, struct torchrun_place *p,
                        struct err *err)
 {

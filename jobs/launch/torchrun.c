@@ -11,7 +11,7 @@
 #include "jobs/launch/variables.h"
 
 /* ---- VIADUCT_LOOP ---- */
-/* 0 stands for a key that the spec does not have. */
+/* Prints the number, or null for 0, which stands for a key that the spec does not have. */
 static void print_given(FILE *f, const char *before, double value)
 {
     char number[NUMBER_TEXT_BYTES];
@@ -43,7 +43,7 @@ static void print_text(FILE *f, const char *before, const char *text)
     fputs(text ? "\"" : "", f);
 }
 
-/* For python/viaduct/torchrun/export/outlook.py and first_save.py. */
+/* Prints "export" for python/viaduct/torchrun/export/outlook.py and first_save.py. */
 static void print_export(FILE *f, const struct job_spec *s)
 {
     const char *formats[SCRIPT_FORMATS];
@@ -59,7 +59,7 @@ static void print_export(FILE *f, const struct job_spec *s)
     fputc('}', f);
 }
 
-/* For python/viaduct/torchrun/parent/rounds.py. */
+/* Prints "few_connections" for python/viaduct/torchrun/parent/rounds.py. */
 static void print_connections(FILE *f, const struct job_spec *s)
 {
     uint32_t public_sites = 0;
@@ -73,7 +73,7 @@ static void print_connections(FILE *f, const struct job_spec *s)
     fprintf(f, "], \"public_sites\": %u}", public_sites);
 }
 
-/* For python/viaduct/torchrun/folder/files/rules.py. */
+/* Prints a list of patterns for python/viaduct/torchrun/folder/files/rules.py. */
 static void print_patterns(FILE *f, const char *name, const struct job_patterns *p)
 {
     if (p->count)
@@ -83,7 +83,7 @@ static void print_patterns(FILE *f, const char *name, const struct job_patterns 
     fputs(p->count ? "]" : "", f);
 }
 
-/* For python/viaduct/torchrun/lending/wishes.py. A site without ranks has the share 0. */
+/* Prints "lend" for python/viaduct/torchrun/lending/wishes.py. A site without ranks has share 0. */
 static void print_lend(FILE *f, const struct job_spec *s)
 {
     const struct job_lend *lend = &s->between.lend;
@@ -98,7 +98,7 @@ static void print_lend(FILE *f, const struct job_spec *s)
     fputs("]}", f);
 }
 
-/* For python/viaduct/torchrun/parent/life.py, which holds a program that has sent such a notice. */
+/* Prints the notices at which python/viaduct/torchrun/parent/life.py holds a program. */
 static void print_stops(FILE *f, const struct job_spec *s)
 {
     const char *before = "";
@@ -143,7 +143,7 @@ static void print_torchrun(FILE *f, const struct job_spec *s)
     fputs("]}", f);
 }
 
-/* The paths of a restricted source must not leave its site. */
+/* Whether sites compare what they read. A restricted source's paths must not leave its site. */
 bool launch_compares_reads(const struct job_spec *s)
 {
     bool has_other_disks = false;
@@ -156,7 +156,7 @@ bool launch_compares_reads(const struct job_spec *s)
            !job_recovers_saved(s);
 }
 
-/* For python/viaduct/loop/checks/reads.py. */
+/* Prints "reads" for python/viaduct/loop/checks/reads.py. */
 static void print_reads(FILE *f, const struct job_spec *s)
 {
     fprintf(f, ", \"reads\": {\"stops\": %s, \"local\": [",
@@ -228,7 +228,7 @@ static void print_default(FILE *f, const struct job_worker *w, const char *name,
         fprintf(f, "%s=%s%c", name, value, '\0');
 }
 
-/* jobs/own_loop.c refuses the fixed ones in worker.env. */
+/* Prints torchrun's variables. jobs/own_loop.c refuses the fixed ones in worker.env. */
 static void print_variables(FILE *f, const struct job_worker *w, const struct torchrun_place *p)
 {
     print_number(f, "RANK", p->rank);

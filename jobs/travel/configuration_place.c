@@ -45,7 +45,7 @@ static void hash_text(const void *bytes, size_t size, char out[HEX_BYTES + 1])
     hex_of(digest, sizeof digest, out);
 }
 
-/* The hash in the line of that file, or NULL. */
+/* Returns the hash in the line of that file, or NULL. */
 static char *find_received(const struct target *t, const char *name)
 {
     char end[PACK_NAME_BYTES + 4];
@@ -67,7 +67,7 @@ static void note_received(struct target *t, const char *name, const char *hash)
     free(before);
 }
 
-/* A subfolder that the site lacks gets a line in the list, and so never counts as its own. */
+/* Lists a subfolder that the site lacks, so it never counts as its own. False: it is the site's. */
 static bool claim_subfolder(struct target *t, const char *name)
 {
     char path[PATH_BYTES], subfolder[PACK_NAME_BYTES], hash[HEX_BYTES + 1];
@@ -130,7 +130,8 @@ static bool is_sent(struct reader image, const char *name)
     return false;
 }
 
-/* Never removes it. A run also leaves out files that still exist, and runs may share a folder. */
+/* Names a file that the run no longer sends, but never removes it. A run also leaves out files that
+ * still exist, and runs may share a folder. */
 static void name_if_stale(const char *folder, struct reader image, const char *name, FILE *tell)
 {
     char path[PATH_BYTES];
@@ -203,7 +204,8 @@ static void close_target(struct target *t, struct reader image, FILE *tell, stru
     free(t->received);
 }
 
-/* A folder that cannot be written is no error, because the program may need none of the files. */
+/* Writes the files of those places into the folder. A failure is only a warning, because the
+ * program may need none of them. */
 static void place_all(struct reader image, unsigned places, const char *folder, bool pins_modules,
                       FILE *tell)
 {
@@ -243,7 +245,8 @@ void pack_list_code(struct reader image, const char *folder, FILE *tell)
                 err.text);
 }
 
-/* The ranks import these in place of the site's own: python/viaduct/torchrun/version/pinned.py. */
+/* Stores the modules that ranks import in place of the site's own: see
+ * python/viaduct/torchrun/version/pinned.py. */
 static int keep_modules(struct reader image, const char *dir, struct err *err)
 {
     char path[PATH_BYTES];

@@ -92,7 +92,7 @@ static bool read_output(const struct git *g, unsigned fields, FILE *out)
     return false;
 }
 
-/* Returns the exit code. */
+/* Waits for git, after a kill if `kills`, and returns its exit code. */
 static int finish(struct git *g, bool kills)
 {
     struct process_end end = {.code = -1};
@@ -161,7 +161,8 @@ void git_ignore_close(struct git_ignore *all)
     }
 }
 
-/* Images and copied checkouts have .gitignore but no repository, so git gets an empty one. */
+/* Starts `git check-ignore`. Images and copied checkouts have .gitignore but no repository, so git
+ * gets an empty one. */
 static int open_project(struct git_ignore *p, bool has_repository, struct err *err)
 {
     char empty[PATH_MAX];
@@ -180,7 +181,8 @@ static int open_project(struct git_ignore *p, bool has_repository, struct err *e
     return start(&p->git, p->root, words, err);
 }
 
-/* The answer has four fields: the file with the pattern, its line, the pattern, and the path. */
+/* Asks whether git ignores the file. The answer has four fields: the file with the pattern, its
+ * line, the pattern, and the path. */
 static int ask(struct git_ignore *p, const char *file, struct err *err)
 {
     char *answer = NULL;

@@ -6,8 +6,8 @@
 
 #include "lib/base/err.h"
 
-/* *names: the tracked files below the folder in git's order, each with its NUL; malloc.
- * Outside a repository there are none. */
+/* Lists the tracked files below the folder in git's order, each with its NUL; free *names. Outside
+ * a repository there are none. */
 int git_tracked(const char *folder, char **names, size_t *size, struct err *err);
 
 /* Has one git process for each project that it was asked about. It begins as NULL. */

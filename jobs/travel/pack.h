@@ -33,7 +33,7 @@ struct packed_file {
 };
 size_t pack_bytes(const char *name, size_t size); /* that such a file takes in an image */
 void pack_put(struct writer *w, const char *name, uint8_t flags, const void *bytes, size_t size);
-/* False: the image has ended or is damaged, or the name leads out of its folder. */
+/* Reads the next file. False: the image has ended or is damaged, or the name leaves its folder. */
 bool pack_get(struct reader *r, struct packed_file *out);
 /* Whether the name stays below its folder, and is neither hidden nor that of a folder. */
 bool pack_is_safe(const char *name);
@@ -49,7 +49,7 @@ void pack_each_received(const char *folder, void (*visit)(void *arg, const char 
 bool configuration_is_folder(const char *path);
 bool configuration_is_sound(const void *image, size_t size);
 
-/* The files of that part, behind its mark. */
+/* Returns a reader of the files of that part, behind its mark. */
 struct reader version_files(const struct version *v, enum version_part part);
 struct version_bytes version_find(const struct version *v, enum version_part part,
                                   const struct packed_file *like);

@@ -68,7 +68,7 @@ bool travel_has_suffix(const char *name, const char *suffix);
 bool travel_is_code(const char *name);
 /* Whether any folder on its way has a name such as `conf`. */
 bool travel_is_in_settings(const char *name);
-/* What follows the folder in a path in or below it, or NULL. */
+/* Returns what follows the folder in a path in or below it, or NULL. */
 const char *travel_below(const char *path, const char *folder);
 /* Joins them and resolves `.` and `..`. Returns how far the result lies above the start of
  * `folder`, or -1 if it is too long. */
@@ -84,7 +84,7 @@ bool choice_may_enter(const struct choice *c, enum base base, const char *folder
 /* Whether worker.local has that real path, or it is a key of `encryption`. */
 bool choice_is_private(const struct choice *c, enum base base, const char *real);
 void choice_add_project(struct choice *c, enum base base, const char *folder);
-/* Returns whether the file exists. */
+/* Lists a file with the reason why it travels or stays. Returns whether the file exists. */
 bool choice_add(struct choice *c, enum base base, const char *name, bool is_imported);
 /* Lists a file as one that stays, unless it has been judged. */
 void choice_add_mentioned(struct choice *c, enum base base, const char *name);
@@ -92,7 +92,7 @@ void choice_add_tracked(struct choice *c);
 void choice_keep_packages_whole(struct choice *c);
 
 /* ---- travel_inputs.c ---- */
-/* *wrong: the index of the entry of worker.inputs that an error is about. */
+/* Adds the files of worker.inputs. *wrong: the index of the entry that an error is about. */
 int choice_add_inputs(struct choice *c, uint32_t *wrong, struct err *err);
 
 /* ---- travel_used.c: adds what the arguments and the chosen files name ---- */

@@ -253,7 +253,7 @@ void choice_add_project(struct choice *c, enum base base, const char *folder)
 }
 
 /* ---- one file ---- */
-/* No suffix tells a file of samples from one of settings. */
+/* Whether settings may travel. Not with a residency, as no suffix tells them from samples. */
 static bool may_send_settings(const struct job_spec *spec)
 {
     for (uint32_t i = 0; i < spec->source_count; i++)
@@ -324,7 +324,7 @@ static bool is_credential(const struct choice *c, enum base base, const char *na
     return secrets_in_name(name) || secrets_in_name(real + shared + 1);
 }
 
-/* The modules beside a Python script are a part of that script. */
+/* Whether the file is a module in or below the folder of a Python script, and so a part of it. */
 static bool is_part_of_script(const struct choice *c, const char *name, enum base base)
 {
     char path[PATH_MAX];
@@ -346,7 +346,7 @@ static unsigned kind_of_entry(const char *path, const struct dirent *e)
                                                                                          : 0;
 }
 
-/* What a folder holds down to that depth. *left: how many more entries may be looked at. */
+/* Returns what a folder holds down to that depth. *left: how many more entries may be looked at. */
 static unsigned survey(const char *folder, unsigned depth, unsigned *left)
 {
     char path[PATH_MAX];
@@ -367,7 +367,7 @@ static unsigned survey(const char *folder, unsigned depth, unsigned *left)
     return found;
 }
 
-/* The answer is kept, because a folder may have many labels and far more samples. */
+/* Whether the folder holds only data. The answer is kept: there may be many labels and samples. */
 static bool holds_only_data(struct choice *c, enum base base, const char *folder)
 {
     char path[PATH_MAX];
@@ -379,8 +379,8 @@ static bool holds_only_data(struct choice *c, enum base base, const char *folder
     return !known || known->is_found;
 }
 
-/* Labels are data too. And a program that finds the index of a data set or of a cache takes the
- * rest for granted. */
+/* Whether the file lies among data. Labels are data too. And a program that finds the index of a
+ * data set or of a cache takes the rest for granted. */
 static bool is_part_of_data(struct choice *c, enum base base, const char *name)
 {
     char folder[PACK_NAME_BYTES], path[PATH_MAX];
@@ -400,7 +400,8 @@ static bool is_part_of_data(struct choice *c, enum base base, const char *name)
     return true;
 }
 
-/* A site's copy of the script has passed the patterns at home, and may lie in an ignored folder. */
+/* Whether git's patterns do not apply to the file. A site's copy of the script has passed the
+ * patterns at home, and may lie in an ignored folder. */
 static bool is_beyond_patterns(const struct choice *c, enum base base, const char *name)
 {
     return items_find(&c->tracked, base, name) &&
@@ -408,7 +409,7 @@ static bool is_beyond_patterns(const struct choice *c, enum base base, const cha
             (base == BASE_SCRIPT && has_entry(c->base[base], CODE_FILE)));
 }
 
-/* A link is judged by its target too. Without an answer of git, the file stays. */
+/* Whether git ignores the file or, for a link, its target. Without an answer, the file stays. */
 static bool is_ignored(struct choice *c, enum base base, const char *name, const char *real)
 {
     char path[PATH_MAX], folder[PATH_MAX], own[PATH_MAX + PACK_NAME_BYTES];
@@ -483,7 +484,8 @@ void choice_add_mentioned(struct choice *c, enum base base, const char *name)
         e->reason = IS_MENTIONED;
 }
 
-/* A part of a package would hide the whole one that a site has installed. */
+/* Holds back a package of which an imported module stays. A part would hide the whole one that a
+ * site has installed. */
 void choice_keep_packages_whole(struct choice *c)
 {
     for (unsigned i = 0; i < c->files.count; i++) {
@@ -500,7 +502,7 @@ void choice_keep_packages_whole(struct choice *c)
     }
 }
 
-/* Git tracks a link, but not its target. */
+/* Returns why a tracked file travels or stays. It skips a link, whose target git does not track. */
 static enum reason judge_tracked(struct choice *c, const struct item *t)
 {
     char path[PATH_MAX], real[PATH_MAX];
@@ -512,7 +514,7 @@ static enum reason judge_tracked(struct choice *c, const struct item *t)
     return reason == IS_USED && is_ignored(c, t->base, t->name, real) ? IS_IGNORED : reason;
 }
 
-/* In a subfolder, the small files beside a large one are samples too. */
+/* Adds the tracked files. In a subfolder, small files beside a large one stay as samples too. */
 void choice_add_tracked(struct choice *c)
 {
     char folder[PACK_NAME_BYTES];

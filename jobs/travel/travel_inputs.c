@@ -42,7 +42,7 @@ static int past_limit(struct walk *w, const char *name)
                    name, WORKER_PACK_BYTES >> 20, PACK_FILES_MAX);
 }
 
-/* The image holds a file once for each name that it has below the bases. */
+/* Adds an input file. The image holds a file once for each name that it has below the bases. */
 static int add_file(struct walk *w, const char *name, const char *path, size_t bytes)
 {
     struct choice *c = w->choice;
@@ -90,7 +90,7 @@ static int add_folder(struct walk *w, const char *folder, const char *path)
     return rc;
 }
 
-/* Inside a named folder, it passes over what could not be named. */
+/* Adds a file or a folder. Inside a named folder, it passes over what could not be named. */
 static int add_path(struct walk *w, const char *name, bool is_named)
 {
     const struct choice *c = w->choice;
@@ -131,7 +131,7 @@ static int add_entry(struct walk *w, uint32_t index)
     return add_path(w, name, true);
 }
 
-/* *out: the walk after that entry, which is not added. A large entry is no error. */
+/* Tries an entry without adding it. *out: the walk after it. A large entry is no error. */
 static int try_entry(const struct walk *w, uint32_t index, struct walk *out)
 {
     struct err why = ERR_INIT;
@@ -163,7 +163,7 @@ static void note_large(struct choice *c, uint32_t index)
     items_add(&c->large, BASE_WORK, *name ? name : ".");
 }
 
-/* The smallest entries go first, so that a larger one takes no room from them. */
+/* Adds the entries that fit, the smallest first, so that a larger one takes no room from them. */
 static int add_entries(struct walk *w, struct entry *order, uint32_t *wrong)
 {
     struct walk trial;
@@ -223,8 +223,8 @@ static bool is_beside(const char *spec_file, const char *name)
     return access(path, F_OK) == 0;
 }
 
-/* Such a site loads the run's spec before it writes the files that came with it. Later, `viaduct
- * join` names the large inputs that it lacks. */
+/* Whether the spec is that of a joined site. Such a site loads the run's spec before it writes the
+ * files that came with it. Later, `viaduct join` names the large inputs that it lacks. */
 static bool is_of_joined_site(const char *spec_file)
 {
     return is_beside(spec_file, "state/script") || is_beside(spec_file, VERSION_HELD_FILE);

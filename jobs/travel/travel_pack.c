@@ -28,7 +28,7 @@ static bool is_module(const struct item *e)
            !configuration_is_folder(e->name);
 }
 
-/* A subfolder that the site has already may hold the site's own data. */
+/* Returns where a site puts the file. A subfolder that it has already may hold its own data. */
 static unsigned places_of(const struct choice *c, const struct item *e)
 {
     const bool may_be_data =
@@ -44,7 +44,7 @@ static unsigned places_of(const struct choice *c, const struct item *e)
     return BESIDE_SCRIPT | (is_work ? IN_NEW_SUBFOLDER : 0);
 }
 
-/* A file with several places travels once. */
+/* Adds places to the same file in the image, so that it travels once. False: it is not there. */
 static bool add_places(struct image *image, const char *name, const void *text, size_t size,
                        unsigned places)
 {
@@ -60,7 +60,7 @@ static bool add_places(struct image *image, const char *name, const void *text, 
     return false;
 }
 
-/* Returns 1 if the file does not fit. */
+/* Puts a file into its image. Returns 1 if it does not fit. */
 static int put(struct packing *p, const struct item *e, struct err *err)
 {
     char path[PATH_MAX];
@@ -154,8 +154,9 @@ static int put_needed(struct packing *p, struct err *err)
     return 0;
 }
 
-/* A part of a package would hide the whole one that a site has installed, and a program may take a
- * part of a subfolder for the whole. */
+/* Puts the settings, all modules or none, and each tracked subfolder whole. A part of a package
+ * would hide the whole one that a site has installed, and a program may take a part of a subfolder
+ * for the whole. */
 static void put_others(struct packing *p)
 {
     const struct items *files = &p->choice->files;
@@ -211,7 +212,8 @@ static const char *joined_site(const struct job_spec *spec)
     return NULL;
 }
 
-/* With a shorter list, a joined site would set aside files that it has received before. */
+/* Warns that git has failed. It is an error if a site joins, because with a shorter list that site
+ * would set aside files that it has received before. */
 static int tell_git_error(const struct choice *c, struct err *err)
 {
     if (joined_site(c->spec))

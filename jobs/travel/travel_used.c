@@ -41,7 +41,8 @@ static mode_t mode_of(const struct search *s, enum base base, const char *name)
     return stat(travel_path(s->choice, base, name, path), &st) == 0 ? st.st_mode : 0;
 }
 
-/* Most names lead nowhere, and one listing costs less than a look for each, above all on NFS. */
+/* Whether the folder may have that name, by one listing. Most names lead nowhere, and a look for
+ * each costs more, above all on NFS. */
 static bool may_hold(struct search *s, const struct item *folder, const char *name)
 {
     char path[PATH_MAX];
@@ -80,7 +81,8 @@ static void add_folder(struct search *s, enum base base, const char *folder)
         add_folder(s, base, above);
 }
 
-/* A Python script imports its neighbours from beside its copy, and not from the working folder. */
+/* Whether a name from another base leads into the folder of a Python script. The script imports its
+ * neighbours from beside its copy, and not from the working folder. */
 static bool is_beside_script(const struct search *s, enum base base, const char *name)
 {
     char path[PATH_MAX];
@@ -149,7 +151,8 @@ static void add_relative(struct search *s, const char *dotted, enum finding how)
     add_module(s, s->in->base, folder, dotted, how);
 }
 
-/* Outside the script's folder, the top package is the project whose tracked files travel. */
+/* Adds a module below that root, and returns whether it was found. Outside the script's folder, the
+ * top package is the project whose tracked files travel. */
 static bool add_below_root(struct search *s, const struct item *root, const char *dotted,
                            enum finding how)
 {
@@ -183,7 +186,8 @@ static void find_modules(struct search *s, struct items *names, enum finding usu
     }
 }
 
-/* is_sure: Python searches it. Else it may hold a package that is installed as editable. */
+/* Adds a folder in which modules are sought. is_sure: Python searches it. Else it may hold a
+ * package that is installed as editable. */
 static void add_root(struct search *s, enum base base, const char *folder, bool is_sure)
 {
     struct item *root = items_add(&s->roots, base, folder);
@@ -227,8 +231,9 @@ static void note_parts(struct search *s, const char *word)
     }
 }
 
-/* An absolute path of this machine means nothing at a site, unless it leads beside the script.
- * Any other word with a slash in front is the end of a computed path, as in $PWD/lib. */
+/* Returns the word as a relative path, or "". An absolute path of this machine means nothing at a
+ * site, unless it leads beside the script. Any other word with a slash in front is the end of a
+ * computed path, as in $PWD/lib. */
 static const char *relative_part(struct search *s, const char *word)
 {
     char real[PATH_MAX];
@@ -260,7 +265,7 @@ static void note_word(struct search *s, const char *given, bool is_read)
     }
 }
 
-/* Path(__file__).with_suffix(".yaml") */
+/* Adds the file that Path(__file__).with_suffix(".yaml") would name. */
 static void add_namesake(struct search *s, const char *suffix)
 {
     char name[PACK_NAME_BYTES + NAME_BYTES];
@@ -337,7 +342,7 @@ static void scan_file(struct search *s, const struct item *e)
     free(text);
 }
 
-/* Python searches the folder of a script that it starts. */
+/* Adds a file that a word names. A Python script's folder becomes a root, as Python searches it. */
 static void add_named(struct search *s, enum base base, const char *name)
 {
     char folder[PACK_NAME_BYTES];
@@ -460,7 +465,8 @@ static void add_python_path(struct search *s, const char *list)
     }
 }
 
-/* python/viaduct/torchrun/export/sent_script.py prefers the copy beside the script. */
+/* Adds the export's script. python/viaduct/torchrun/export/sent_script.py prefers the copy beside
+ * the script. */
 static void add_export_script(struct search *s, const char *file)
 {
     char path[PATH_MAX], real[PATH_MAX];
@@ -473,7 +479,8 @@ static void add_export_script(struct search *s, const char *file)
         add_named(s, base, name);
 }
 
-/* The caller's own PYTHONPATH does not count, because each shell must choose the same files. */
+/* Sets up the search from the spec. The caller's own PYTHONPATH does not count, because each shell
+ * must choose the same files. */
 static void begin(struct search *s)
 {
     const struct job_spec *spec = s->choice->spec;
@@ -496,7 +503,7 @@ static void begin(struct search *s)
         add_export_script(s, spec->export_file);
 }
 
-/* Else `import secrets` would take a package's own secrets.py. */
+/* Whether Python may search the folder. Else `import secrets` would take a package's secrets.py. */
 static bool may_be_on_path(const struct search *s, const struct item *folder)
 {
     char name[PACK_NAME_BYTES];
@@ -505,7 +512,7 @@ static bool may_be_on_path(const struct search *s, const struct item *folder)
             is_word(s, basename(folder->name)));
 }
 
-/* The user may bring a file that stays to the site, where it needs the files that it names. */
+/* Whether to search the file for names, also one that stays: the user may bring it to the site. */
 static bool is_followed(const struct item *e)
 {
     if (e->reason == IS_INPUT)

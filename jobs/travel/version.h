@@ -40,10 +40,10 @@ struct job_worker;
 struct job_spec;
 /* Takes the snapshot: stores `job` and its files, as they are now, in that folder. */
 int version_store(const struct job *job, const char *dir, struct err *err);
-/* An empty part removes its file. */
+/* Writes one part into its file. An empty part removes the file. */
 int version_write_part(const char *dir, enum version_part part, const void *data, size_t size,
                        struct err *err);
-/* The program's files come from files_dir, and the other parts from spec_dir. */
+/* Reads a version: the program's files from files_dir, and the other parts from spec_dir. */
 int version_read(const char *spec_dir, const char *files_dir, struct version *out, struct err *err);
 /* Loads its spec through the folder `scratch`. The caller calls job_fini in every case. */
 int version_load(const struct version *v, const char *scratch, const char *const *overrides,

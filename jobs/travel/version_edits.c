@@ -12,7 +12,8 @@ struct editing {
     FILE *out;
 };
 
-/* A resolved text has each dollar sign twice already, and a private value does not. */
+/* Prints a scalar for an override. A resolved text has each dollar sign twice already, and a
+ * private value does not. */
 static void print_scalar(const struct job *job, const struct tree *t, FILE *out)
 {
     char key[PRIVATE_KEY_BYTES];
@@ -78,7 +79,8 @@ static bool lacks_key(const struct tree *own, const struct tree *given)
     return false;
 }
 
-/* No override can remove one variable, so such an edit keeps all of worker.env. */
+/* Prints the edits below that key. The removal of a variable keeps all of worker.env, because no
+ * override can remove one. */
 static void walk(const struct editing *e, const char *path, const struct tree *const t[SPECS])
 {
     if (!is_map(t[OWN]) || (strcmp(path, "worker.env") == 0 && lacks_key(t[OWN], t[GIVEN]))) {
@@ -108,7 +110,7 @@ static const struct tree *site_in(const struct job *job, const struct tree *root
     return NULL;
 }
 
-/* By name, because a version may renumber the sites. */
+/* Prints the edits of each site, matched by name, because a version may renumber the sites. */
 static void walk_sites(const struct editing *e, const struct tree *const root[SPECS])
 {
     const struct job_spec *next = &e->job[NEXT]->spec;

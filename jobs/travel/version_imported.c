@@ -25,7 +25,7 @@ static struct version_bytes text_of(const char *path, void **owned)
     return (struct version_bytes){*owned, (uint32_t)size};
 }
 
-/* A file that is missing may lie on a local disk of another machine. */
+/* Visits the module if it has changed. A missing one may lie on another machine's local disk. */
 static bool has_changed(const struct walk *w)
 {
     void *owned[2] = {0};

@@ -22,7 +22,8 @@ static bool holds(const char *path, struct version_bytes wanted)
     return is_same;
 }
 
-/* The list also knows a file that an earlier version has brought, and a later one has left out. */
+/* Whether the site has edited the file. The list of received files also knows one that an earlier
+ * version has brought, and a later one has left out. */
 static bool is_edited(const char *folder, const char *name, struct version_bytes before)
 {
     char path[PATH_BYTES];
@@ -73,7 +74,8 @@ struct site {
     struct err *err;
 };
 
-/* A configuration file that only gains or loses a place is not gone from the others. */
+/* Whether a change concerns those places. A configuration file that only gains or loses a place is
+ * not gone from the others. */
 static bool is_at(const struct site *s, const struct version_change *c, unsigned places)
 {
     struct packed_file f;
@@ -135,7 +137,7 @@ void version_print_hidden(const struct version *before, const struct version *af
 }
 
 /* ---- files that the new version lacks ---- */
-/* Python would import an empty folder as a package. */
+/* Removes the empty folders above the path, because Python would import one as a package. */
 static void remove_empty_folders(char *path, size_t kept_bytes)
 {
     char cache[PATH_BYTES + 32];
@@ -154,7 +156,7 @@ static void remove_empty_folders(char *path, size_t kept_bytes)
     }
 }
 
-/* By a copy, because the working folder may be on another file system. */
+/* Moves a file by a copy, because the working folder may be on another file system. */
 static int move(const char *path, char *to, struct err *err)
 {
     void *data = NULL;

@@ -79,7 +79,7 @@ static void look_at_leftovers(void *arg)
         agent_end_if_done(a);
 }
 
-/* Only after the last rank: a process that one started may serve them all. */
+/* Ends the processes that the ranks have left. Only after the last rank: one may serve them all. */
 static void end_leftovers(struct agent *a, uint32_t incarnation)
 {
     struct endings *e = &a->endings;
@@ -94,7 +94,7 @@ static void end_leftovers(struct agent *a, uint32_t incarnation)
                    : NULL;
 }
 
-/* mpirun outlives its ranks while a process that they started holds their output open. */
+/* Ends the leftovers of an mpirun, which outlives its ranks while one holds their output open. */
 static void release_mpirun(void *arg)
 {
     struct agent *a = arg;
@@ -106,7 +106,7 @@ static void release_mpirun(void *arg)
 }
 
 /* ---- pauses between launches ---- */
-/* Not a kill from outside, nor a rank that only lost its peers. */
+/* Whether a rank has crashed or failed, but not by a kill from outside or the loss of its peers. */
 static bool failed_by_itself(const struct msg_exited *m)
 {
     return m->signal == SIGSEGV || m->signal == SIGBUS || m->signal == SIGABRT ||

@@ -58,7 +58,7 @@ int filter_start(struct filter *f, struct loop *loop, const char *run_dir, const
     return 0;
 }
 
-/* Processes that the child has started may hold the pipe, so its end cannot be waited for. */
+/* Waits until the filter is idle, not until it ends: the child's processes may hold the pipe. */
 void filter_finish(struct filter *f)
 {
     uint64_t until_ms = clock_now_ms() + FINISH_MS;

@@ -50,7 +50,7 @@ bool leader_has_changed(const struct agent *a)
     return agent_is_visiting() && promised_leader(a) != a->leader.number;
 }
 
-/* In a thread, because a slow disk must not delay heartbeats. */
+/* Runs `work` in a thread, because a slow disk must not delay heartbeats. */
 bool leader_ask_thread(struct agent *a, void (*work)(void *arg), void (*done)(void *arg))
 {
     struct leader *l = &a->leader;
@@ -133,8 +133,8 @@ void leader_heard(struct agent *a, const struct msg_mirror *m)
     leader_store(a);
 }
 
-/* A coordinator that has seen no training saves nothing at a stop. So the seals stay for its next
- * start, or for another leader. One that is already ending sends no view, so it may be such. */
+/* Whether the seals must stay for the coordinator's next start, or for another leader. One that has
+ * seen no training saves nothing at a stop. One that is ending sends no view, so it may be such. */
 bool leader_needs_seals(const struct agent *a)
 {
     const struct leader *l = &a->leader;
@@ -145,7 +145,8 @@ bool leader_needs_seals(const struct agent *a)
                            : !a->joined;
 }
 
-/* A host has one protection per run. A site of the first leader must not end that of a later. */
+/* Protects the run's shared memory. A host has one protection per run. A site of the first leader
+ * must not end that of a later. */
 void leader_protect(const struct agent *a, uint32_t seconds)
 {
     if (a->leader.number || !shm_is_taken_over(a->run.job))

@@ -22,7 +22,7 @@ static const char *value_of(const char *entry, const char *name)
 
 enum { RUN = 1, SITE = 2, LAUNCH = 4, RANK = 8, SCRIPT = 16, EXPORT = 32 };
 
-/* Parameter servers and the export have the first four variables too. */
+/* Returns the bit that this variable matches. Servers and the export have the first four too. */
 static unsigned match(const struct lineage *of, const char *entry)
 {
     const char *run = value_of(entry, "VIADUCT_RUN"), *site = value_of(entry, "VIADUCT_SITE"),
@@ -78,7 +78,7 @@ static bool read_line(const char *path, char *out, int size)
     return read;
 }
 
-/* Each thread has its own list. Returns the new count. */
+/* Appends the children of each of the process's threads, and returns the new count. */
 static unsigned add_children(pid_t pid, pid_t tree[TREE_MAX], unsigned count)
 {
     char path[64], line[4096];

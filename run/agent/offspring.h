@@ -18,7 +18,7 @@ unsigned offspring_signal(const struct lineage *of, int signo);
 
 bool offspring_exists(pid_t pid); /* whether that process has a child */
 
-/* CPU time of a process and of all below it. */
+/* Returns the CPU time of a process and of all below it. */
 uint64_t offspring_cpu_ms(pid_t pid);
 
 #endif

@@ -76,7 +76,8 @@ bool agent_awaits_rank(const char *run_dir, const char *agent, pid_t pid)
     return is_listed;
 }
 
-/* A rank also writes RUNDIR_STOPPED at a drain or a failure, where its exit code means nothing. */
+/* Whether the rank has finished its loop. RUNDIR_STOPPED counts only after a stop, because a rank
+ * also writes it at a drain or a failure, where its exit code means nothing. */
 static bool has_left_loop(const char *run_dir, const char *site, const struct child *k,
                           bool was_stopped)
 {

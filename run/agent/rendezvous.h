@@ -12,9 +12,10 @@ struct rendezvous {
     int port_fd;                 /* 0: none */
 };
 
-/* False: the first node has not published the address of this incarnation yet. */
+/* Whether the store's address is known. Other nodes wait until the first has published it. */
 bool rendezvous_is_ready(struct rendezvous *r, uint32_t incarnation);
-/* Once for each incarnation, before its first rank. own_host: where other nodes reach this one. */
+/* Reserves and publishes the store's port on the first node. Call it once for each incarnation,
+ * before its first rank. own_host: where other nodes reach this one. */
 int rendezvous_begin(struct rendezvous *r, uint32_t incarnation, const char *own_host,
                      struct err *err);
 struct torchrun_place rendezvous_place(const struct rendezvous *r, unsigned rank);

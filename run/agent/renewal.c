@@ -45,7 +45,7 @@ void renewal_heard(struct agent *a, const struct msg_renewed *m, struct bytes pe
         log_info(&a->log, "renewed the certificates of this site");
 }
 
-/* A takeover inherits it. */
+/* Stores the run's access list, which a takeover inherits. */
 void renewal_keep_list(struct agent *a, struct bytes text)
 {
     struct err err = ERR_INIT;
@@ -66,7 +66,7 @@ static void warn_of_node(struct agent *a, const struct err *why)
     log_warn(&a->log, "cannot get the certificates of this node: %s", why->text);
 }
 
-/* Until the first answer, that link stands for the agent's own. */
+/* Handles a failed link for the node's key. Until its first answer, it stands for the agent's. */
 static void on_node_failed(void *arg, struct link *link, const struct err *why)
 {
     struct agent *a = arg;

@@ -15,7 +15,7 @@
 /* A coordinator that restarts refuses connections for a moment, at all addresses. */
 #define TRY_MS 2000
 
-/* The first node may join again with other addresses, while this agent lives. */
+/* Reads the stored routes anew: the first node may join with other addresses while we live. */
 void routes_read(struct agent *a)
 {
     struct routes now = {.since_ms = loop_now_ms(a->loop)};
@@ -65,7 +65,7 @@ static bool is_among(const char *host, const struct addrinfo *list)
     return false;
 }
 
-/* Best is an address of the node's name, and then the first of IPv4. */
+/* Finds this node's address. Best is one of the node's name, and then the first of IPv4. */
 static void find_own_host(char out[HOST_BYTES])
 {
     char host[HOST_BYTES] = "";
@@ -89,7 +89,8 @@ static void find_own_host(char out[HOST_BYTES])
         freeaddrinfo(named);
 }
 
-/* Nodes meet at the addresses from which they reach the run. A tunnel on localhost hides those. */
+/* Chooses this node's address if a tunnel on localhost hides it. Otherwise nodes meet at the
+ * addresses from which they reach the run. */
 static void look_past_tunnel(struct agent *a, const char *run_address)
 {
     char host[HOST_BYTES];
@@ -133,7 +134,7 @@ void routes_opened(struct agent *a)
         log_warn(&a->log, "%s", err.text);
 }
 
-/* `viaduct join` shows it from that file. */
+/* Logs a proxy's refusal, also in events.jsonl, from which `viaduct join` shows it. */
 static void tell_refusal(struct agent *a, const struct link *link)
 {
     char path[PATH_MAX];

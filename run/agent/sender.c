@@ -148,7 +148,7 @@ static void send_last(struct agent *a, unsigned index)
         continue;
 }
 
-/* The ranks take turns, so one that floods its log does not hold up the others. */
+/* Sends new output. The ranks take turns, so one that floods its log holds up no other. */
 static void send_due(struct agent *a)
 {
     char stem[PATH_MAX];
@@ -167,7 +167,7 @@ static void send_due(struct agent *a)
     }
 }
 
-/* The first node gets half of the site's rate, because its first rank prints most. */
+/* Returns this node's rate. The first gets half of the site's, as its first rank prints most. */
 static int64_t node_bytes_per_s(const struct agent *a)
 {
     return a->nodes <= 1 ? SITE_BYTES_PER_S : SITE_BYTES_PER_S / 2 / (a->node ? a->nodes - 1 : 1);

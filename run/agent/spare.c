@@ -196,7 +196,7 @@ static int start(struct spare *s, struct err *err)
     return 0;
 }
 
-/* The request is one byte, with the socket on which the fork waits. */
+/* Asks the spare for a fork. The request is one byte, with the socket on which the fork waits. */
 static int ask_for_fork(struct spare *s, struct err *err)
 {
     int pair[2];
@@ -235,7 +235,8 @@ bool spare_prepare(struct spare *s, unsigned ranks)
     return s->state == SPARE_OFF;
 }
 
-/* Fields that end with a zero byte: the output file, the cores, variables, and an empty field. */
+/* Sends a fork its order, in fields that end with a zero byte: the output file, the cores,
+ * variables, and an empty field. */
 static bool send_order(int fd, const struct launch *what, const char *variable,
                        const char *const *torchrun)
 {
@@ -285,7 +286,8 @@ bool spare_launch(struct spare *s, const struct launch *what, const char *variab
 }
 
 /* ---- begin and end ---- */
-/* A wrapper may act on the variables of each rank. The shims of pyenv and asdf do not. */
+/* Whether Python is a script, which may act on each rank's variables. The shims of pyenv and asdf
+ * do not, and so do not count. */
 static bool is_wrapper(const char *python)
 {
     char head[2] = {0};

@@ -29,8 +29,8 @@ struct spare_setup {
 /* Starts the import. NULL, with a line in the log: all ranks need a fresh interpreter. The other
  * functions accept NULL. */
 struct spare *spare_open(const struct spare_setup *setup);
-/* True if `ranks` forks are waiting, or if no more will come. Otherwise `prepared` is called later.
- */
+/* Asks for forks. True if `ranks` forks are waiting, or if no more will come. Otherwise `prepared`
+ * is called later. */
 bool spare_prepare(struct spare *s, unsigned ranks);
 /* Turns a waiting fork into the rank. `variable` is a "NAME=value" for this rank alone, or NULL.
  * False: the caller must start a fresh interpreter. */

@@ -55,7 +55,7 @@ static FILE *open_times(struct tail *t, const char *stem)
     return f;
 }
 
-/* Bytes that have no time yet are new. */
+/* Returns the age of the output at `end`. Bytes that have no time yet are new. */
 static uint64_t age_ms(struct tail *t, FILE *times, uint64_t end, uint64_t now_ms)
 {
     char line[80], *time = NULL;

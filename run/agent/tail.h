@@ -25,7 +25,7 @@ struct tail_source {
 };
 
 struct tail tail_at(struct printed_place place);
-/* Of more than most_bytes unread, only the last kept_bytes are read. Returns the file's size. */
+/* Skips to the last kept_bytes if more than most_bytes are unread. Returns the file's size. */
 uint64_t tail_limit(struct tail *t, const char *stem, uint64_t most_bytes, uint64_t kept_bytes);
 /* Puts lines into w, which has room for OUTPUT_BATCH_BYTES; they lead up to t->sent.
  * is_last: an unfinished line does not wait. False: there are none. */

@@ -104,7 +104,7 @@ static int record(const struct change *c, struct err *err)
     return rc;
 }
 
-/* Hosts and commands count only from a user on this machine, and only for a site that is new. */
+/* Checks hosts and commands. They count only from a user on this machine, and for a new site. */
 static int check_machines(const struct change *c, struct err *err)
 {
     const struct job_spec *now = &c->now.spec;
@@ -124,7 +124,8 @@ static int check_machines(const struct change *c, struct err *err)
     return machines_check(c->run.path, now, false, err);
 }
 
-/* *is_new: something differs, or the user knows of a change that no version has. */
+/* Stores and checks the version, and proposes it if *is_new: something differs, or the user knows
+ * of a change that no version has. */
 static int propose(struct change *c, bool *is_new, struct err *err)
 {
     char dir[PATH_MAX];

@@ -68,7 +68,8 @@ static int needs_resume(const char *what, const char *site, struct err *err)
                    what, site);
 }
 
-/* The first site that joins gives a run with a gateway its address, which nobody has dialled. */
+/* Refuses keys that cannot change in a live run. The first site that joins gives a run with a
+ * gateway its address, which nobody has dialled. */
 static int check_keys(const char *keys, const struct job_spec *was, struct err *err)
 {
     static const char *const fixed[] = {"name",

@@ -14,7 +14,7 @@ static bool collect(void *stream, const char *text, size_t size, bool last)
     return fwrite(text, 1, size, stream) == size && ftell(stream) < APPLY_WORDS_BYTES * 16L;
 }
 
-/* *answer: malloc, also after an error. */
+/* Sends the command to the run. The caller frees *answer, also after an error. */
 static int ask(const char *dir, const struct msg_command *m, struct bytes payload, char **answer,
                struct err *err)
 {
@@ -38,7 +38,7 @@ static char *ask_about(const struct apply_wait *w, const char *request)
     return NULL;
 }
 
-/* The answer is that of versions_describe(). */
+/* Asks the host how far the proposal is, and parses the answer of versions_describe(). */
 static bool look(const struct apply_wait *w, struct apply_sight *out)
 {
     char *answer = ask_about(w, APPLY_LOOK), *at = answer;

@@ -61,7 +61,7 @@ static int interrupt(const struct apply_wait *w, struct apply_sight *s, struct e
                    w->number);
 }
 
-/* 1: the outcome is open. */
+/* Turns what was seen into the command's result. Returns 1 while the outcome is open. */
 static int judge(const struct apply_wait *w, const struct apply_sight *s, bool lives,
                  struct err *err)
 {

@@ -45,7 +45,7 @@ bool version_only_adds(const struct job_spec *was, const struct job_spec *now)
     return now->site_count > was->site_count;
 }
 
-/* A site that has the newest copy, if no site of `now` has it; else "". */
+/* Returns a site that has the newest copy, if no site of `now` has it; else "". */
 static void find_last_holder(const char *dir, const struct job_spec *now, char *out, size_t size)
 {
     char path[PATH_MAX];

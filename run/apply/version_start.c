@@ -108,7 +108,7 @@ bool version_pauses(const char *dir, const char *error)
             version_settle(dir, f.now.current, VERSION_FAILED, error, &(struct err)ERR_INIT) == 0);
 }
 
-/* ERR_CONFLICT: git gives no answer, and a site joins. */
+/* Packs the program's files as a trial. ERR_CONFLICT: git gives no answer, and a site joins. */
 static int try_packing(const struct job_spec *spec, struct err *err)
 {
     struct worker_files files = {0};
@@ -125,7 +125,8 @@ bool version_continues(const char *dir, const struct job_spec *spec)
     return rc == 0 || rc == ERR_CONFLICT; /* a new snapshot refuses that */
 }
 
-/* Without versions, the coordinator packs the files for each machine that joins. */
+/* Fails early if git cannot answer. Without versions, the coordinator packs the files for each
+ * machine that joins. */
 static int check_git(const struct job_spec *spec, struct err *err)
 {
     struct err why = ERR_INIT;
@@ -154,7 +155,8 @@ int version_ask_back(struct version_start *v, const char *dir, const struct job_
     return 0;
 }
 
-/* For torchrun/folder/start/asked_back.py. The next resume of a person ends the request. */
+/* Writes the request to go back, which torchrun/folder/start/asked_back.py reads. The next resume
+ * of a person ends it. */
 static int write_back(const struct version_start *v, const char *dir, struct err *err)
 {
     char *text = NULL;
@@ -198,7 +200,8 @@ static bool some_site_follows(const char *dir, const struct job_spec *spec)
     return false;
 }
 
-/* A program that is too large for a snapshot runs from its files, and no machine can join it. */
+/* Stores the job as a version, unless it equals `before`. A program that is too large for a
+ * snapshot runs from its files, and no machine can join it. */
 static int take_snapshot(const char *dir, const struct job *job, uint32_t before, uint32_t *number,
                          struct err *err)
 {
@@ -278,7 +281,7 @@ int version_begin(const struct version_start *v, const char *dir, const struct j
 }
 
 /* ---- the copy from before ---- */
-/* A joined site still has the copies that the run has gone back from, with their higher steps. */
+/* Skips superseded copies: a joined site still has those that the run has gone back from. */
 void version_keep_copy(const char *dir, const char *site)
 {
     char root[PATH_BYTES];

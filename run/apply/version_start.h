@@ -16,36 +16,36 @@ struct version_start {
 };
 
 /* ---- version_start.c ---- */
-/* A start that a scheduler repeats keeps the run's version, and so replaces `job`. */
+/* Keeps the run's version for a start that a scheduler repeats, and then replaces `job`. */
 int version_choose(struct version_start *v, const struct run_request *q, const char *dir,
                    struct job *job, struct err *err);
-/* The same after a pause. `job` is empty. */
+/* Chooses the version after a pause, and loads it into `job`, which is empty. */
 int version_follow(struct version_start *v, const char *dir, struct job *job, struct err *err);
 /* Whether the run has versions, and a resume with that spec can take the next. */
 bool version_continues(const char *dir, const struct job_spec *spec);
 /* Sets v->back_to if `--resume --from` is for the sites. Refuses it if one would not hear. */
 int version_ask_back(struct version_start *v, const char *dir, const struct job_spec *spec,
                      const char *from, struct err *err);
-/* With the run's lock, and before any process starts. */
+/* Records the start's version, or takes a new one. Needs the run's lock; precedes all processes. */
 int version_begin(const struct version_start *v, const char *dir, const struct job *job,
                   struct err *err);
-/* After a start has ended, or could not begin: whether another follows. error: or "". */
+/* Whether another start follows one that has ended, or could not begin. error: or "". */
 bool version_pauses(const char *dir, const char *error);
 
-/* *keys: "key, key"; malloc. */
+/* Lists the keys that differ as "key, key". The caller frees *keys. */
 int version_changed_keys(const struct job *was, const struct job *now, char **keys,
                          struct err *err);
 /* Spares the site's newest copy from pruning, in place of the one from the last call. */
 void version_keep_copy(const char *dir, const char *site);
 
 /* ---- version_sites.c ---- */
-/* False: a machine has joined as that site, and keeps its own copy of the spec. */
+/* Whether new versions reach the site. Not if a machine has joined, and keeps its own spec. */
 bool version_reaches(const char *dir, const char *site);
 bool version_has_site(const struct job_spec *spec, const char *name);
 /* Refuses sites with which a run through a hub would lose steps. */
 int version_check_sites(const char *dir, const struct job_spec *was, const struct job_spec *now,
                         struct err *err);
-/* ERR_USAGE, with sizes that work: the new ranks cannot share the batches of a step. */
+/* Refuses ranks that cannot share the batches of a step: ERR_USAGE, with sizes that work. */
 int version_check_batch(const char *dir, const struct job_spec *was, const struct job_spec *now,
                         struct err *err);
 /* Whether `now` has new sites that join, and the others can train as before meanwhile. */

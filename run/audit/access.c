@@ -35,7 +35,7 @@ static void tell_holders(struct audit *a, const struct access *list)
     }
 }
 
-/* what: as access_describe gives it. */
+/* Whether the entry grants access to `what`, which is as access_describe gives it. */
 static bool grants(const struct logged *e, const char *what)
 {
     const char *text = e->field[LOGGED_TEXT];
@@ -46,7 +46,7 @@ static bool grants(const struct logged *e, const char *what)
     return strncmp(text, what, strlen(what)) == 0 && text[strlen(what)] == ' ';
 }
 
-/* A list from a backup, or a deleted one, admits again what was revoked. */
+/* Checks that a logged revocation holds. A list from a backup, or a deleted one, would undo it. */
 static void check_revocation(struct audit *a, const struct access *list, unsigned index)
 {
     char listed[ACCESS_WHAT_BYTES];

@@ -19,7 +19,7 @@ enum finding_result { /* the worst first */
 };
 
 struct audit;
-/* kept: a head from an earlier report, which the log must contain; or NULL. */
+/* Runs all checks. kept: a head from an earlier report, which the log must contain; or NULL. */
 int audit_run(const char *run_dir, const struct audit_head *kept, struct audit **out,
               struct err *err);
 void audit_free(struct audit *a);

@@ -4,7 +4,7 @@
 
 #include "run/audit/findings.h"
 
-/* With lanes, a site that joins chooses its own number of ranks. */
+/* Whether the site may have several hosts. With lanes, one that joins chooses its own ranks. */
 static bool may_span_hosts(const struct job_spec *spec, const struct job_site *site)
 {
     if (job_written_via(site) == VIA_JOIN)

@@ -78,7 +78,7 @@ static void keep_entry(struct audit *a, const char *line, struct logged e)
     a->entry[a->entry_count++] = e;
 }
 
-/* False: the file ends before a newline. *size may be more than `line` holds. */
+/* Reads a line. False: the file ends before a newline. *size may be more than `line` holds. */
 static bool next_line(FILE *f, char line[AUDIT_LINE_BYTES], size_t *size)
 {
     int c;
@@ -171,7 +171,7 @@ static void check_coverage(struct audit *a, unsigned lost)
                     "Entries that could not be written: %u. `viaduct logs` has the causes.", lost);
 }
 
-/* The text of the start whose spec the run has now; or NULL. */
+/* Returns the text of the start whose spec the run has now; or NULL. */
 static const char *last_start(const struct audit *a)
 {
     bool undone = false;
@@ -232,7 +232,7 @@ static void tell_intact(struct audit *a, const struct audit_head *kept)
             kept ? kept->position + 1 : 1);
 }
 
-/* The heads are read before the log, to which a live run may add. */
+/* Checks the log against its heads, which are read first, because a live run may add to the log. */
 void audit_check_log(struct audit *a, const struct audit_head *kept)
 {
     char path[PATH_BYTES];

@@ -37,8 +37,8 @@ static bool has_open(pid_t pid, const char *target)
     return found;
 }
 
-/* Each process of a run has the run's lock or a log open, or descends from one that has. A person
- * who follows a log has it open, too, but only for reading. */
+/* Whether the process has the run's lock or a log open for writing. Each process of a run has, or
+ * descends from one that has. A person who follows a log only reads it. */
 static bool writes_to_run(const struct audit *a, pid_t pid)
 {
     char path[64], link[PATH_BYTES];
@@ -69,7 +69,7 @@ static bool belongs(const struct audit *a, pid_t pid)
     return false;
 }
 
-/* "0100007F:1F90" has words in the byte order of this machine. Returns whether it is loopback. */
+/* Decodes "0100007F:1F90", with words in this machine's byte order. True: it is loopback. */
 static bool address_of(const char *column, char out[ADDRESS_BYTES])
 {
     uint32_t words[4] = {0};
@@ -87,7 +87,7 @@ static bool address_of(const char *column, char out[ADDRESS_BYTES])
            strncmp(host, "::ffff:127.", 11) == 0;
 }
 
-/* Workers load libraries that open ports of their own. */
+/* Whether it is a coordinator, an agent or a server. The libraries of workers open other ports. */
 static bool has_only_tls(pid_t pid)
 {
     char path[64], words[PATH_BYTES] = "";

@@ -7,7 +7,7 @@
 
 enum { LINE_COLUMNS = 80, TEXT_COLUMN = 19 };
 
-/* The cursor is at `indent`. A long path stays whole, and moves left to fit. */
+/* Wraps text, from a cursor at `indent`. A long path stays whole, and moves left to fit. */
 static void put_wrapped(FILE *out, int indent, const char *text)
 {
     for (int column = 0; *text; text += strspn(text, " ")) {

@@ -24,7 +24,7 @@ static bool matches(const char *const *patterns, const char *name)
     return *patterns != NULL;
 }
 
-/* `decrypt` writes to any name, so the first bytes count too. */
+/* Whether the file is a model, by its name or its first bytes: `decrypt` writes to any name. */
 static bool is_model(const struct visit *v, const char head[sizeof AGE_HEADER])
 {
     static const char *const names[] = {

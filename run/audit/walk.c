@@ -15,7 +15,7 @@ void tally_add(struct tally *t, const char *name)
         snprintf(t->example, sizeof t->example, "%s", name);
 }
 
-/* The folders above a link do not protect a target that lies elsewhere. */
+/* Returns who can reach the entry. The folders above a link do not protect a target elsewhere. */
 static mode_t reach_of(const FTSENT *e, const char *top)
 {
     char real[PATH_MAX];

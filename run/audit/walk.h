@@ -16,7 +16,7 @@ struct visit {
     const struct stat *st;
     mode_t reach; /* S_IRWXG and S_IRWXO, if they can pass the folders from the top to here */
 };
-/* Follows links. False: it has added a finding about a part that it could not read. */
+/* Visits a tree, also through links. False: it has added a finding about an unreadable part. */
 bool audit_walk(struct audit *a, const char *top, void (*fn)(void *arg, const struct visit *v),
                 void *arg);
 

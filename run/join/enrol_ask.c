@@ -69,7 +69,7 @@ static void on_again(void *arg)
         on_late(j);
 }
 
-/* The link stays open, so that the machine hears of the run's end. False: it waits no longer. */
+/* Waits on the open link, so that the machine hears of the run's end. False: it waits no longer. */
 static bool wait_for_turn(struct joining *j, struct link *link, const struct msg_failed *m)
 {
     if (!j->put_off || m->code == ENROL_WAIT_BOUNDED)
@@ -152,7 +152,7 @@ static void tell_silence(struct joining *j, const struct link *link)
         fprintf(stderr, "no coordinator answers at %s yet; this machine waits\n", j->address);
 }
 
-/* Why no way has opened so far. If the run itself has refused a direct one, that counts. */
+/* Returns why no way has opened so far. If the run itself has refused a direct one, that counts. */
 static struct err note_failure(struct joining *j, const struct link *link, const struct err *why)
 {
     struct err all = *why;
@@ -211,7 +211,7 @@ static void on_closed(void *arg, struct link *link, const struct err *cause)
     loop_stop(j->loop);
 }
 
-/* A checkpoint gets this name when it is whole. */
+/* Returns the site's newest step, by the names that checkpoints get when they are whole. */
 static uint32_t newest_step(const struct joining *j)
 {
     char path[PATH_MAX + 80], *end;

@@ -16,7 +16,7 @@ struct guests guests_of(const struct job_spec *spec)
     return g;
 }
 
-/* One site's name may begin with another's, so the longest counts. -1: none. */
+/* Returns the file's site, or -1. One name may begin with another, so the longest counts. */
 static int site_of(const struct guests *g, const char *job, const char *file, const char *kind)
 {
     char prefix[SHM_NAME_BYTES];

@@ -5,7 +5,7 @@
 #include "coordinator/coordinator.h"
 #include "run/takeover/takeover.h"
 
-/* With a hub, only the folders of the sites have checkpoints. */
+/* Whether the site must join with its old folder: with a hub, only those have checkpoints. */
 static bool needs_old_dir(const struct rundir *run, const struct job_spec *spec, const char *site)
 {
     struct err ignored = ERR_INIT;

@@ -24,7 +24,7 @@ static void print_gpu_advice(const struct joining *j)
     job_fini(&job);
 }
 
-/* As in "site b" or "worker b/0". */
+/* Whether the text names the site, as in "site b" or "worker b/0". */
 static bool names_site(const char *text, const char *site)
 {
     const size_t size = strlen(site);
@@ -35,7 +35,7 @@ static bool names_site(const char *text, const char *site)
     return false;
 }
 
-/* False: the coordinator has not said why the run has failed. */
+/* Prints why the run has failed. False: the coordinator has not said why. */
 static bool tell_reason(const struct joining *j)
 {
     char path[PATH_MAX + 160];

@@ -35,7 +35,7 @@ static int store_second(const char *dir, const char *text, char path[PATH_BYTES]
     return fs_publish_secret(&fs_real, path, text, strlen(text), err);
 }
 
-/* The site's folder stays as it is, until a run answers. */
+/* Loads both tokens in a scratch folder. The site's folder stays as it is, until a run answers. */
 static int load_parts(const char *file, const char *second, struct part part[2], struct err *err)
 {
     char scratch[PATH_MAX], path[PATH_BYTES];
@@ -61,7 +61,7 @@ static bool answers(const struct part *p, const char *address)
     return probe_coordinator(list, p->identity, &hello, ANSWER_MS);
 }
 
-/* No run answers between the end of the first and the start of the second. */
+/* Waits until one of the two runs answers. None does between the first's end and the next start. */
 static int find_run(const struct join_request *q, const struct part part[2], bool *is_late,
                     struct err *err)
 {

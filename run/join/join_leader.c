@@ -23,7 +23,7 @@
 #define LOCK_MS 30000
 #define BEAT_MS 3000
 
-/* Without `from`, `to` is removed. */
+/* Copies a secret file. Without `from`, `to` is removed. */
 static int copy_path(const char *from, const char *to, struct err *err)
 {
     void *bytes = NULL;
@@ -135,7 +135,7 @@ static int install(const char *stage, const char *dir, const char *site, struct 
     return 0;
 }
 
-/* The promise in the stage says that it is whole. */
+/* Enrols the site into the folder `stage`. The promise in the stage says that it is whole. */
 static int fill_stage(const struct join_request *q, const char *stage, struct err *err)
 {
     struct joining *j = calloc(1, sizeof *j);
@@ -150,7 +150,7 @@ static int fill_stage(const struct join_request *q, const char *stage, struct er
     return rc;
 }
 
-/* Of the token, if it is one of this run; else 0. */
+/* Returns the token's leader, if it is a token of this run; else 0. */
 static uint32_t leader_of_token(const char *token_file, const char *dir)
 {
     struct enrol_token token;

@@ -13,7 +13,7 @@
 #define PLAIN_EVERY_MS 10000
 #define RESTART_S 5 /* a coordinator that restarts is back by then */
 
-/* The last column would wrap. */
+/* Returns the screen's width without the last column, which would wrap. */
 static unsigned screen_columns(void)
 {
     struct winsize w;

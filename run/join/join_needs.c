@@ -23,7 +23,7 @@ static void list_problems(const struct problems *p, FILE *out)
                           e->hint ? e->hint : "", '\0');
 }
 
-/* Another command, such as a shell script or a container, may bring a Python of its own. */
+/* Returns the program's Python. NULL: a command such as a shell script may bring its own. */
 static const char *python_of(const struct job_worker *w, const struct worker_command *c)
 {
     const char *dot = strrchr(w->program, '.'), *slash = strrchr(w->program, '/');
@@ -33,7 +33,7 @@ static const char *python_of(const struct job_worker *w, const struct worker_com
                                                                                     : NULL;
 }
 
-/* Without an answer, the program's own error tells more. */
+/* Lists the packages that Python lacks. Without its answer, the program's own error tells more. */
 static void list_packages(const char *dir, const struct job_worker *w, FILE *out)
 {
     struct worker_command c;
@@ -90,7 +90,7 @@ struct place {
     uint64_t free_bytes; /* UINT64_MAX: not known */
 };
 
-/* The folder need not exist yet. */
+/* Finds the disk of a folder, which need not exist yet, and its free bytes. */
 static void look_at(struct place *p)
 {
     char above[PATH_BYTES];
@@ -117,8 +117,8 @@ static uint64_t held_bytes(char *folder, uint64_t enough_bytes)
     return MIN(bytes, enough_bytes);
 }
 
-/* The least that a start needs: the saves in the program's folder, and their copy in --dir. What
- * lies there already may be these files. */
+/* Lists the disks that lack the least that a start needs: the saves in the program's folder, and
+ * their copy in --dir. What lies there already may be these files. */
 static void list_disk(const struct joining *j, const struct job_spec *spec, uint64_t copy_bytes,
                       FILE *out)
 {

@@ -71,7 +71,8 @@ static void read_line(const char *dir, const char *name, char out[LINE_BYTES])
         (void)fclose(f);
 }
 
-/* Not synced: it only has to be seen. A node that cannot write is soon missed by the others. */
+/* Replaces a file in state/, unsynced: it only has to be seen. A node that cannot write is soon
+ * missed by the others. */
 static void write_line(const struct nodes *n, const char *name, const char *line)
 {
     char path[PATH_MAX + 64], temporary[PATH_MAX + 80];
@@ -221,7 +222,8 @@ static void call_roll(struct nodes *n)
     n->looked_ms = 0;
 }
 
-/* A node that was replaced may not have answered yet. Its ranks are awaited meanwhile. */
+/* Reads the other nodes' beats, and calls the roll if one falls quiet. A node that was replaced may
+ * not have answered yet. Its ranks are awaited meanwhile. */
 static void hear_others(struct nodes *n)
 {
     bool all = true, lost = false;
@@ -236,7 +238,7 @@ static void hear_others(struct nodes *n)
         n->ready = n->ready || all;
 }
 
-/* "2, 3, 7" */
+/* Writes the numbers of the missing nodes, as in "2, 3, 7". */
 static void name_missing(const struct nodes *n, char *out, size_t size)
 {
     size_t used = 0;

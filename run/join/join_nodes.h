@@ -10,16 +10,16 @@ struct nodes;
  * patience_ms. ERR_USAGE: the site has no such node, or the first node has other overrides. */
 int nodes_await_first(const char *dir, const struct join_request *q, uint64_t patience_ms,
                       struct err *err);
-/* count: of the site. NULL for a site of one node, which all functions below accept. */
+/* Opens the roll of a site with `count` nodes. NULL for one node; all functions below accept it. */
 struct nodes *nodes_open(const char *dir, const struct join_request *q, unsigned count,
                          uint64_t patience_ms);
 void nodes_close(struct nodes *n);
 
-/* Call it several times a second. *ready: this node's agent may run. agent_runs: it does.
- * ERR_TEMPORARY: other nodes were missing for longer than the patience. */
+/* Exchanges beats with the other nodes; call it several times a second. *ready: this node's agent
+ * may run. agent_runs: it does. ERR_TEMPORARY: nodes were missing for longer than the patience. */
 int nodes_look(struct nodes *n, bool agent_runs, bool *ready, struct err *err);
-/* When no rank of the first node is left. A resumed run may count its worker groups anew, and the
- * other nodes would then dial the torch.distributed store of an earlier one. */
+/* Removes the torch.distributed store's address, when no rank of the first node is left. A resumed
+ * run may count its worker groups anew, and the other nodes would then dial an earlier one. */
 void nodes_forget_store(const struct nodes *n);
 /* Tells the other nodes that this one causes the drain that follows. */
 void nodes_leave(struct nodes *n);

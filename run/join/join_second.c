@@ -42,7 +42,7 @@ bool join_second_is_next(const char *dir, const char *token_file)
     return access(path, F_OK) == 0 || join_is_of_another_job(dir, token_file);
 }
 
-/* A token on the command line that is not the first run's replaces the stored one. */
+/* Replaces the stored token with one from the command line that is not the first run's. */
 static int choose_token(const char *dir, const char *given, const char *stored, struct err *err)
 {
     void *bytes;
@@ -141,7 +141,7 @@ static int join_second(const struct join_request *q, const char *dir)
     return code;
 }
 
-/* *done: the site was running, and goes on by itself. */
+/* Lets the site follow a later hub. *done: the site was running, and goes on by itself. */
 static int follow_takeover(struct join_request *q, const char *dir, struct promise *followed,
                            bool *done, struct err *err)
 {
@@ -157,7 +157,7 @@ static int follow_takeover(struct join_request *q, const char *dir, struct promi
     return 0;
 }
 
-/* A gateway finds the coordinator by the /NAME after its address, which nobody needs to type. The
+/* Appends the /NAME by which a gateway finds the coordinator, so that nobody needs to type it. The
  * token has it, and so has a folder that has joined. */
 static int name_address(const struct join_request *q, const char *dir, char *out, size_t size,
                         struct err *err)

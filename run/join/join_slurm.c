@@ -32,7 +32,8 @@ int joining_open_slurm(struct joining *j, struct err *err)
     return slurm_run_open(&j->job->spec, (int)site, &j->run.run, &j->slurm, err);
 }
 
-/* Each node may be a Slurm job of its own, so only the first one minds the job's number. */
+/* Refuses this start if another has taken over the folder. Each node may be a Slurm job of its own,
+ * so only the first one minds the job's number. */
 int joining_check_start(const struct joining *j, struct err *err)
 {
     char path[PATH_MAX + 64], line[64] = "", *rest;
@@ -54,7 +55,7 @@ int joining_check_start(const struct joining *j, struct err *err)
                    j->dir);
 }
 
-/* A step that has died has taken the exit codes of its scripts with it. */
+/* Records the script ends that no agent has seen: a step that died took their exit codes along. */
 static void keep_lost_ends(const struct joining *j)
 {
     char agent[sizeof j->agent_name];

@@ -67,7 +67,7 @@ static size_t key_bytes(const char *override)
     return strcspn(override, "=");
 }
 
-/* A later override of the same key replaces the earlier one. */
+/* Appends an override, which replaces an earlier one of the same key. */
 static void add_override(struct overrides *o, const char *override)
 {
     unsigned kept = 0;
@@ -133,7 +133,8 @@ static bool is_torchrun(const struct joining *j)
     return is;
 }
 
-/* A new token has replaced the folder's spec, and the program will run where this command does. */
+/* Sets aside the held files that `v` lacks. A new token has replaced the folder's spec, and the
+ * program will run where this command does. */
 static int set_aside_held(const struct joining *j, const struct version *v, struct err *err)
 {
     char here[PATH_MAX];
@@ -201,7 +202,8 @@ static void site_free(struct site *s)
     free(s);
 }
 
-/* The paths come from the folder's spec, because a relative path counted from another folder. */
+/* Loads the version with this site's overrides. The paths come from the folder's spec, because a
+ * relative path counted from another folder. */
 static int load_own(const struct joining *j, struct site *s, const struct version *v,
                     struct job *out, struct err *err)
 {
@@ -233,7 +235,8 @@ static int load_own(const struct joining *j, struct site *s, const struct versio
     return 0;
 }
 
-/* After a kill in a change-over, the spec may be older than the held version. */
+/* Finds the site's edits of its spec. After a kill in a change-over it reads the stored ones,
+ * because the spec may be older than the held version. */
 static int find_edits(const struct joining *j, struct site *s, const struct version *v,
                       struct err *err)
 {
@@ -272,7 +275,7 @@ static bool hides(const char *override, const char *changed_keys)
     return false;
 }
 
-/* An override names the first site `sites.0`, and a changed key `sites[0]`. */
+/* Rewrites changed keys such as `sites[0]` to `sites.0`, as an override names them. */
 static void use_dots(char *keys)
 {
     char *to = keys;
@@ -282,7 +285,8 @@ static void use_dots(char *keys)
     *to = '\0';
 }
 
-/* *out: ", A, B" or ""; malloc. It has no value of an override, which may be a secret. */
+/* Lists the site's overrides, edits and files that hide a change. *out: ", A, B" or ""; malloc. It
+ * has no value of an override, which may be a secret. */
 static int find_hidden(const struct joining *j, struct site *s, const struct version *v, char **out,
                        struct err *err)
 {
@@ -308,7 +312,7 @@ static int find_hidden(const struct joining *j, struct site *s, const struct ver
     return 0;
 }
 
-/* The number in that note of the agent. The note is gone afterwards. */
+/* Returns the number in that note of the agent. The note is gone afterwards. */
 static bool take_note(const struct joining *j, const char *note, uint32_t *number)
 {
     char path[PATH_BYTES + 96], line[32] = "";
@@ -359,8 +363,8 @@ void joining_check_version(const struct joining *j)
 }
 
 /* ---- the change ---- */
-/* Whatever a kill leaves in DIR/script is of the held version or of the one in TAKING_FILE, so
- * none of it counts as edited. */
+/* Places the files of the version in TAKING_FILE. Whatever a kill leaves in DIR/script is of that
+ * or of the held version, so none of it counts as edited. */
 static int place_taken(const struct joining *j, struct site *s, struct err *err)
 {
     char taking[PATH_BYTES], held[PATH_BYTES];

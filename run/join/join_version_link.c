@@ -28,7 +28,7 @@ static void on_opened(void *arg, struct link *link, const struct msg_hello *peer
         link_close(link);
 }
 
-/* The coordinator closes the link when it has heard this. */
+/* Sends the notice of a full disk. The coordinator closes the link when it has heard it. */
 static void on_opened_to_tell(void *arg, struct link *link, const struct msg_hello *peer)
 {
     struct asking *a = arg;

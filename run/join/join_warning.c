@@ -37,8 +37,8 @@ static int write_mark(const char *dir, unsigned node, struct err *err)
     return fs_publish_file(&fs_real, mark_of(dir, node, path), "", 0, err);
 }
 
-/* Returns at that time, or when a child has ended. command: the group that ends with this process,
- * or 0. */
+/* Sleeps until that time, or until a child has ended. command: the group that ends with this
+ * process, or 0. */
 static void pause_until(uint64_t until_ms, pid_t command)
 {
     sigset_t set;
@@ -54,7 +54,7 @@ static void pause_until(uint64_t until_ms, pid_t command)
     _exit(0);
 }
 
-/* Returns the command's exit code, or TOO_SLOW. */
+/* Runs the command, and returns its exit code, or TOO_SLOW. */
 static int ask(void)
 {
     const struct launch what = {.program = "/bin/sh",

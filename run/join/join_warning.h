@@ -9,8 +9,8 @@
 /* Waits for the command's first answer. From then on, its success sends SIGTERM to this process.
  * dir: the site's folder, which need not exist. Call it before any lock is taken. */
 int warning_watch(const struct join_request *q, const char *dir, bool *is_warned, struct err *err);
-/* For a signal handler. A warning and the machine's shutdown are one wish to leave, in either
- * order, so the later one must not end the save. */
+/* Whether a signal only repeats the wish to leave; for a handler. A warning and the machine's
+ * shutdown are one wish, in either order, so the later one must not end the save. */
 bool warning_repeats_wish(int signo, pid_t sender, bool is_leaving);
 
 #endif

@@ -99,7 +99,8 @@ void joined_forget_contact(const char *dir, bool was_told_to_end)
     free(h.json);
 }
 
-/* Hosts disagree about the time. On another host, the last beat of `viaduct join` is the clock. */
+/* Returns the status's age in seconds. Hosts disagree about the time, so on another host the last
+ * beat of `viaduct join` is the clock. */
 static int64_t age_of(const char *dir, const struct heard *h)
 {
     char path[PATH_BYTES];
@@ -187,7 +188,8 @@ const char *joined_state(const char *dir)
     return silence_s(dir, &h) < 0 ? "running" : "unreachable";
 }
 
-/* The stored command may have paths that count from another folder. Only a launcher needs it. */
+/* Writes the command that joins again. Only a launcher gets the stored one, whose paths may count
+ * from another folder. */
 static void rejoin_command(const char *dir, char out[RESUME_COMMAND_BYTES])
 {
     rundirs_resume_command(dir, out, RESUME_COMMAND_BYTES);
@@ -195,7 +197,7 @@ static void rejoin_command(const char *dir, char out[RESUME_COMMAND_BYTES])
         snprintf(out, RESUME_COMMAND_BYTES, "viaduct join --dir %s", SHELL_WORD(dir));
 }
 
-/* The note of a refusal has its cause, except from earlier releases. */
+/* Prints the site's end. The note of a refusal has its cause, except from earlier releases. */
 static void print_end(const char *dir, const struct end *end, FILE *out)
 {
     char site[JOINED_SITE_BYTES], path[PATH_BYTES], cause[TEXT_LIMIT] = "";

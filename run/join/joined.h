@@ -5,14 +5,14 @@
 #include "run/run.h"
 
 /* ---- joined.c ---- */
-/* An agent writes such a file when it is accepted, drained, or told to end for another cause. */
+/* Whether the agent has left that note, as when it is accepted, drained, or told to end. */
 bool joined_has_note(const char *dir, const char *agent, const char *note);
 void joined_forget_notes(const char *dir, const char *agent);
-/* While no agent runs. Keeps the stored status only if it tells of a lost coordinator. */
+/* Removes the stored status, unless it tells of a lost coordinator. Call it while no agent runs. */
 void joined_forget_contact(const char *dir, bool was_told_to_end);
-/* For how long the coordinator has not answered; -1: it does, or the site has never heard it. */
+/* Returns how long the coordinator has been silent; -1: it answers, or was never heard. */
 int64_t joined_silence_s(const char *dir);
-/* Says so, and what a person can do. */
+/* Prints that the coordinator is silent, and what a person can do. */
 void joined_print_silence(const char *dir, FILE *out);
 
 /* ---- join_line.c: the live line of `viaduct join` ---- */

@@ -80,7 +80,7 @@ static char *one_line(char *text)
     return text_plain(text);
 }
 
-/* A refusal may have several lines. The client's own log, before it, repeats the cause. */
+/* Skips the client's own log, which repeats the cause, before a refusal of one or more lines. */
 static char *without_log(char *text)
 {
     for (char *end; strspn(text, "EWI") == 1 && strspn(text + 1, "0123456789") == 4 &&
@@ -103,8 +103,8 @@ static const char of_job[] =
     "--output=go-template={{range .items}}<job>{{range $key, $_ := .metadata.labels}}"
     "<label {{$key}}>{{end}}{{range .status.conditions}}<{{.type}}={{.status}}>{{end}}{{end}}";
 
-/* *stays: the pods may have changed over to another hub. They cannot tell that to this
- * coordinator, and they have no rights in the cluster. ERR_CONFLICT: the label says so. */
+/* Looks at the Job. *stays: the pods may have changed over to another hub. They cannot tell that to
+ * this coordinator, and they have no rights in the cluster. ERR_CONFLICT: the label says so. */
 static int look_at_job(struct kubernetes *k, bool *stays, struct err *err)
 {
     char selector[200];
@@ -141,7 +141,7 @@ static int refuse_change(const struct kubernetes *k, struct err *err)
                            err);
 }
 
-/* It does not wait for the pods, whose scripts may use worker.grace. */
+/* Deletes the Job and the Secret, without waiting for pods, whose scripts may use worker.grace. */
 static int delete_objects(struct kubernetes *k, struct err *err)
 {
     unlink(k->joined_file);
@@ -157,7 +157,7 @@ static void path_of(const struct kubernetes *k, const char *end, char out[PATH_B
     snprintf(out, PATH_BYTES, "%s/%.64s.%s", k->folder, k->site->name, end);
 }
 
-/* Inside a pod, kubectl has no context. */
+/* Fixes the context and the namespace for later calls. Inside a pod, kubectl has no context. */
 static void fix_context(struct kubernetes *k)
 {
     const struct job_kubernetes *given = &k->site->kubernetes;
@@ -192,8 +192,8 @@ static int write_job(struct kubernetes *k, const struct job_spec *spec, const ch
     return fs_publish_secret(&fs_real, path, k->output, strlen(k->output), err);
 }
 
-/* By a file, because `ps` shows arguments; with `create`, because `apply` would copy the token into
- * an annotation. */
+/* Creates the token's Secret: by a file, because `ps` shows arguments; with `create`, because
+ * `apply` would copy the token into an annotation. */
 static int create_secret(struct kubernetes *k, const char *token_file, struct err *err)
 {
     char path[PATH_BYTES], *text = NULL;
@@ -220,7 +220,7 @@ static int create_secret(struct kubernetes *k, const char *token_file, struct er
     return rc;
 }
 
-/* If this process is killed, the Secret then goes when its Job does. */
+/* Makes the Job the Secret's owner, so that they go together even if this process is killed. */
 static void give_secret_to_job(struct kubernetes *k, const char *uid)
 {
     char patch[400];
@@ -420,7 +420,7 @@ static bool is_news(struct kubernetes *k, const char *text)
     return true;
 }
 
-/* The end of a pod's log has the cause. */
+/* Logs a warning. A long one loses its middle, because the end of a pod's log has the cause. */
 static void warn(const struct kubernetes *k, const char *text, struct live *live, struct log *log)
 {
     size_t n = strlen(text), head = 120, tail = 500;

@@ -8,10 +8,10 @@
 
 #include "run/live/live.h"
 
-/* ERR_NOT_FOUND: a site needs kubectl or a patch file, which this host does not have. */
+/* Checks that this host has kubectl and the patch files that the sites need. Else ERR_NOT_FOUND. */
 int kubernetes_check(const struct job_spec *spec, struct err *err);
-/* Before a resume changes the run. ERR_CONFLICT: a Job must stay, and its pods cannot get these
- * changes of the spec (NULL: none). */
+/* Checks the changes of the spec (NULL: none) before a resume makes them. ERR_CONFLICT: a Job must
+ * stay, and its pods cannot get them. */
 int kubernetes_check_change(const char *dir, const struct job_spec *spec, const char *changes,
                             struct err *err);
 
@@ -21,17 +21,17 @@ struct kubernetes;
 int kubernetes_submit(struct kubernetes **out, const struct job_spec *spec, unsigned site,
                       const struct rundir *run, const char *token_file, struct err *err);
 /* The functions below accept NULL. */
-/* Call it once a second; it never blocks. Warns of pods that do not start or fail. */
+/* Warns of pods that do not start or fail. Call it once a second; it never blocks. */
 void kubernetes_watch(struct kubernetes *k, struct live *live, struct log *log);
 bool kubernetes_is_child(const struct kubernetes *k, pid_t pid);
-/* deletes: the Job and the Secret too, unless a takeover may need the pods. */
+/* Frees `k`. deletes: the Job and the Secret go too, unless a takeover may need the pods. */
 void kubernetes_close(struct kubernetes *k, bool deletes);
 
 /* ---- kubernetes_objects.c: JSON, without I/O ---- */
 #define KUBERNETES_NAME_BYTES 64
 #define KUBERNETES_LABEL "app.kubernetes.io/instance" /* its value is the name */
 #define KUBERNETES_TAKEN "viaduct-taken-over" /* a label of a Job that serves another hub now */
-/* Of the Job, the Secret, and the site's folder on the volume. job: the ID of the run. */
+/* Gives the name of the Job, the Secret, and the site's folder on the volume. job: the run's ID. */
 void kubernetes_name(const struct job_spec *spec, unsigned site, const char *job,
                      char out[KUBERNETES_NAME_BYTES]);
 void kubernetes_print_job(FILE *out, const struct job_spec *spec, unsigned site, const char *name);

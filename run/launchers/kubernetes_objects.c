@@ -9,7 +9,7 @@
 #define RETRIES_PER_POD 6 /* after failures that are neither certain nor evictions */
 #define KEEP_S 86400      /* a finished Job that no supervisor deletes */
 
-/* A pod's host name is the Job's name and its index, and has at most 63 characters. */
+/* Keeps the name short: with its index it is a pod's host name, of at most 63 characters. */
 void kubernetes_name(const struct job_spec *spec, unsigned site, const char *job,
                      char out[KUBERNETES_NAME_BYTES])
 {
@@ -28,7 +28,7 @@ static void print_text(FILE *out, const char *text)
     free(quoted);
 }
 
-/* Kubernetes replaces $(NAME) in an argument, and $$ by $. */
+/* Prints an argument with each $ doubled, because Kubernetes replaces $(NAME), and $$ by $. */
 static void print_argument(FILE *out, const char *text)
 {
     char *escaped = calloc(2, strlen(text) + 1), *at = escaped;
@@ -80,7 +80,8 @@ static void print_resources(FILE *out, const struct job_site *site)
     fputs("}},\n", out);
 }
 
-/* jobs/check_joined.c allows no character in image, volume, mount or memory that JSON escapes. */
+/* Prints the pod's container. jobs/check_joined.c allows no character in image, volume, mount or
+ * memory that JSON escapes. */
 static void print_container(FILE *out, const struct job_site *site, const char *name,
                             bool restricted)
 {

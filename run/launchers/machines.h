@@ -11,14 +11,14 @@
 #define MACHINES_PATH_BYTES (PATH_MAX + 160)
 
 /* ---- machines_orders.c: what the user and the run want ---- */
-/* ERR_USAGE: neither the spec nor the run directory names the machine of a site. */
+/* Refuses a site whose machine neither the spec nor the run directory names, with ERR_USAGE. */
 int machines_check_given(const char *dir, const struct job_spec *spec, struct err *err);
 /* Whether the spec has other hosts or commands for that site than its record. */
 bool machines_differ(const char *dir, const struct job_site *site);
 /* Tells the relay of a start, or of a Slurm job that waits for one. */
 int machines_announce(const char *dir, const struct job_spec *spec, bool is_queued,
                       struct err *err);
-/* The same two kinds of record in one object, for a question without a run directory. */
+/* Returns the same two kinds of record in one object, for a question without a run directory. */
 json_t *machines_describe(const struct job_spec *spec);
 
 /* ---- machines_relay.c ---- */
@@ -38,7 +38,8 @@ struct machines {
     bool is_used, is_in_slurm, told_absence;
     bool has_failed; /* the run stops, because it cannot get a machine */
 };
-/* follows_pause: the start after `viaduct apply`, which no user has given. */
+/* Announces a start, and starts the relay unless in Slurm. follows_pause: the start after `viaduct
+ * apply`, which no user has given. */
 int machines_begin(struct machines *m, const char *dir, const struct job_spec *spec,
                    bool follows_pause, struct err *err);
 void machines_watch(struct machines *m, const char *dir, const struct job_spec *spec,

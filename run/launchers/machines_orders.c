@@ -78,7 +78,7 @@ static const char *path_of(const char *dir, const char *name, const char *suffix
     return out;
 }
 
-/* Takes over `content`. Each file has a new ID, so that the relay sees a repeated order. */
+/* Writes a file for the relay, with a new ID so that it sees a repeated order. Takes `content`. */
 static int publish(const char *dir, const char *name, const char *suffix, json_t *content,
                    struct err *err)
 {

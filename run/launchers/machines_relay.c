@@ -109,7 +109,7 @@ bool machines_relay_lives(const char *dir)
     return lives;
 }
 
-/* The relay must not become a child of a supervisor, which ends its orphans with each start. */
+/* Starts the relay, but not as a child of a supervisor, which ends its orphans with each start. */
 static int start_relay(const char *verb, const char *dir, struct err *err)
 {
     int adopts = 0;

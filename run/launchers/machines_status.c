@@ -11,7 +11,7 @@
 
 enum { LINE_BYTES = 2000 };
 
-/* The files with that suffix. The caller calls globfree. */
+/* Returns the files with that suffix. The caller calls globfree. */
 static glob_t files_of(const char *dir, const char *suffix)
 {
     char pattern[2 * MACHINES_PATH_BYTES];

@@ -57,7 +57,7 @@ static void tend_relay(struct machines *m, const char *dir, const struct job_spe
     }
 }
 
-/* The name of a site that the relay has given up, if the run cannot train without it; or NULL. */
+/* Returns a site that the relay has given up, if the run cannot train without it; or NULL. */
 static const char *missed_site(const char *dir, const struct job_spec *spec)
 {
     char path[MACHINES_PATH_BYTES];

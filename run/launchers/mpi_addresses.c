@@ -88,7 +88,7 @@ static bool is_in(const struct mpi_interface *network, const char *address)
            (rest == 0 || (a.byte[whole] ^ b.byte[whole]) >> (8 - rest) == 0);
 }
 
-/* The bridge of a container runtime has the same address on each host. */
+/* Whether no other host has the address. A container runtime's bridge has the same on each. */
 static bool is_unique(struct job_hosts all, const struct mpi_host *h, const char *address)
 {
     for (unsigned r = 0; r < all.ranks; r++)
@@ -97,7 +97,7 @@ static bool is_unique(struct job_hosts all, const struct mpi_host *h, const char
     return true;
 }
 
-/* network NULL: any. */
+/* Returns a unique address of the host in that network, or NULL. network NULL: any. */
 static const char *address_in(struct job_hosts all, const struct mpi_host *h,
                               const struct mpi_interface *network)
 {
@@ -109,7 +109,7 @@ static const char *address_in(struct job_hosts all, const struct mpi_host *h,
     return NULL;
 }
 
-/* NULL: there are routers between the hosts. */
+/* Returns the wanted network, or one that all hosts are in. NULL: routers lie between them. */
 static const struct mpi_interface *common_network(struct job_hosts all)
 {
     const struct mpi_host *first = &all.of_rank[0];

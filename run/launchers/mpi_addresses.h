@@ -19,14 +19,14 @@ struct mpi_host {
     unsigned interface_count;    /* in the order of preference */
     struct mpi_interface interface[MPI_INTERFACES_MAX];
 };
-/* "ID NAME WANTED ADDRESS/BITS ...\n". False: it is anything else. */
+/* Parses "ID NAME WANTED ADDRESS/BITS ...\n". False: it is anything else. */
 bool mpi_host_parse(const char *line, struct mpi_host *out);
 
 struct mpi_place {
     unsigned host_index; /* hosts count in the order of their first ranks */
     char address[MPI_HOST_BYTES];
 };
-/* of_rank and out have `ranks` elements. Returns the number of hosts. */
+/* Gives each of the `ranks` its host's index and address. Returns the number of hosts. */
 unsigned mpi_places(const struct mpi_host *of_rank, unsigned ranks, struct mpi_place *out);
 
 #endif

@@ -95,7 +95,7 @@ static const void *address_in(const struct sockaddr *a, int family)
     return &((const struct sockaddr_in6 *)any)->sin6_addr;
 }
 
-/* False: no other host can use it. */
+/* Gives the interface's address and prefix. False: no other host can use it. */
 static bool describe_interface(const struct ifaddrs *i, int family, struct mpi_interface *out)
 {
     if (!i->ifa_addr || !i->ifa_netmask || i->ifa_addr->sa_family != family ||
@@ -192,7 +192,7 @@ unsigned mpi_hosts_ended(const struct mpi_roll *roll, unsigned rank)
 }
 
 /* ---- the supervisor ---- */
-/* Rank 0 has started the supervisor, which outlives it. */
+/* Whether our parent is still rank 0, which has started the supervisor, and may end before it. */
 static bool world_lives(void)
 {
     const char *process = launch_variables_read().mpi_world_process;

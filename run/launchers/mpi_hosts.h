@@ -12,19 +12,20 @@ struct mpi_roll {
     const char *world; /* name of the MPI job */
 };
 
-/* ERR_USAGE: the spec has an address that other hosts cannot reach. */
+/* Refuses a spec with an address that other hosts cannot reach, with ERR_USAGE. */
 int mpi_hosts_check(const struct job_spec *spec, struct err *err);
-/* For the supervisor. address: of this host; empty unless it is the supervisor of an MPI job over
- * several hosts. start_s: coordinator.start_seconds, or 0. */
+/* Asks the ranks for their hosts, and assigns their places. For the supervisor. address: of this
+ * host; empty unless it is the supervisor of an MPI job over several hosts. start_s:
+ * coordinator.start_seconds, or 0. */
 int mpi_hosts_call(const char *dir, const char *site, unsigned ranks, uint32_t start_s,
                    char address[MPI_HOST_BYTES], struct err *err);
-/* For a rank, again and again until *answered. */
+/* Describes a rank's host once the supervisor has called. Repeat it until *answered. */
 int mpi_hosts_answer(const struct mpi_roll *roll, unsigned rank, bool *answered, struct err *err);
-/* For a rank whose gang may begin. */
+/* Reads the place of a rank whose gang may begin. */
 int mpi_hosts_place(const struct mpi_roll *roll, unsigned rank, struct mpi_place *out,
                     struct err *err);
 
-/* The newest start of a rank's script that has ended; 0: none. */
+/* These two write and read the newest start of a rank's script that has ended; 0: none. */
 int mpi_hosts_say_ended(const struct mpi_roll *roll, unsigned rank, unsigned incarnation,
                         struct err *err);
 unsigned mpi_hosts_ended(const struct mpi_roll *roll, unsigned rank);

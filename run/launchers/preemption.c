@@ -10,7 +10,7 @@
 
 #include "lib/report/report.h"
 
-/* python/viaduct/torchrun/parent/member.py reads the file. */
+/* Writes state/signal, which python/viaduct/torchrun/parent/member.py reads. */
 void preemption_note_signal(const char *run_dir, int signo, int64_t left_s)
 {
     char path[PATH_MAX];
@@ -34,7 +34,7 @@ bool preemption_has_run(const char *run_dir, int64_t since_s)
     return has_run;
 }
 
-/* The folder of a joined site has no report, but it has each copy. */
+/* Returns the newest saved step. A joined site's folder has no report, but it has each copy. */
 static unsigned long long newest_step(const char *run_dir)
 {
     char pattern[PATH_MAX];

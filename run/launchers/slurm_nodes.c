@@ -21,7 +21,7 @@ static bool ask_any_down(const char *nodes)
     return down;
 }
 
-/* Of all components, as one list for sinfo. The caller frees it. */
+/* Returns the nodes of all components, as one list for sinfo. The caller frees it. */
 static char *nodes_of_job(unsigned components)
 {
     char name[48] = "SLURM_JOB_NODELIST", *text = NULL;
@@ -38,7 +38,7 @@ static char *nodes_of_job(unsigned components)
     return text;
 }
 
-/* Slurm may kill a start before it can ask for its nodes, so the next start must know them. */
+/* Stores the nodes for the next start, because Slurm may kill this one before it can ask. */
 int slurm_nodes_note(const char *book, unsigned components, struct err *err)
 {
     char path[PATH_MAX], *nodes = nodes_of_job(components);

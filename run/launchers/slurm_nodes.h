@@ -5,11 +5,11 @@
 #include <stdint.h>
 #include "lib/base/base.h"
 
-/* components: of a heterogeneous job, else 0. */
+/* Records the job's nodes beside the book. components: of a heterogeneous job, else 0. */
 int slurm_nodes_note(const char *book, unsigned components, struct err *err);
-/* first_node counts if that start has noted none. */
+/* Whether a node of the noted start is down. first_node counts if that start has noted none. */
 bool slurm_nodes_any_down(const char *book, const char *first_node);
-/* A node's NodeAddr. Without an answer, its name must do, which is Slurm's default. */
+/* Asks for a node's NodeAddr. Without an answer, its name must do, which is Slurm's default. */
 void slurm_nodes_address(const char *verb, const char *node, uint64_t until_ms, char *out,
                          size_t size);
 

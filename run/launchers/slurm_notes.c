@@ -20,7 +20,8 @@ static const char *path_of(const char *run_dir, const char *name, char out[PATH_
     return out;
 }
 
-/* Slurm signals the processes of a job in any order, and in a grace time only the agents. */
+/* Accepts a signal to any process. Slurm signals the processes of a job in any order, and in a
+ * grace time only the agents. */
 void slurm_notes_name_stop(const char *run_dir, enum slurm_cause cause, bool terminated)
 {
     char who[200];
@@ -52,7 +53,7 @@ void slurm_notes_forget_job(const char *run_dir)
     slurm_notes_set_queued(run_dir, false);
 }
 
-/* NULL: there is none. */
+/* Returns the text of that note, which the caller frees. NULL: there is none. */
 static char *text_of(const char *run_dir, const char *name)
 {
     char path[PATH_MAX];

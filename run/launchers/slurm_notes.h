@@ -12,9 +12,9 @@
 /* Adds the cause to the report's `stopped_by`, if a signal of Slurm has stopped the run.
  * terminated: the supervisor got SIGTERM. */
 void slurm_notes_name_stop(const char *run_dir, enum slurm_cause cause, bool terminated);
-/* RUN/state/slurm-requeued is there from a requeue to the next start. */
+/* Writes or removes RUN/state/slurm-requeued, which is there from a requeue to the next start. */
 void slurm_notes_set_queued(const char *run_dir, bool queued);
-/* For a start without Slurm, after which no job that was once submitted counts as queued. */
+/* Forgets the submitted job at a start without Slurm, so that it no longer counts as queued. */
 void slurm_notes_forget_job(const char *run_dir);
 
 #endif

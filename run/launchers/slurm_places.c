@@ -8,8 +8,8 @@
 /* The batch script and the shell of salloc have ids from here on, and hold nothing. */
 #define SPECIAL_STEPS 0xfffffff0ULL
 
-/* A step without --overlap waits until the others end. So it needs the option if `viaduct run`
- * itself is a step, as in a shell of `srun --pty`, or if the job has another step. */
+/* Whether steps need --overlap, without which they wait until the others end. They do if `viaduct
+ * run` itself is a step, as in a shell of `srun --pty`, or if the job has another step. */
 static bool ask_overlap(const struct job_spec *spec, uint64_t job, uint64_t until_ms)
 {
     /* Until this process has started agents, a step with their name is another run's. */
@@ -54,7 +54,8 @@ static int ask_names(const struct job_site *site, const char *list, const char *
     return 0;
 }
 
-/* The first node of a joined site is no step, and each other node may be a job of its own. */
+/* Whether the site's nodes start as steps. The first node of a joined site is no step, and each
+ * other node may be a job of its own. */
 static bool has_steps(const struct job_spec *spec, unsigned site, unsigned first)
 {
     const struct job_site *s = &spec->sites[site];

@@ -69,7 +69,8 @@ static void skip_to(struct echo *e, off_t offset)
     e->offset = offset;
 }
 
-/* Reads the bytes around the chunk too, because a secret may cross its ends. False: no news. */
+/* Feeds the next chunk to the rows, masked with the bytes around it, because a secret may cross its
+ * ends. False: no news. */
 static bool take_chunk(struct echo *e, int fd, bool is_last)
 {
     const size_t margin = secrets_longest_mask(&e->masks), before = MIN(margin, (size_t)e->offset),
@@ -91,7 +92,7 @@ static bool take_chunk(struct echo *e, int fd, bool is_last)
     return count > 0;
 }
 
-/* Half of a pipe stays free for the run's own lines, whose writes block. */
+/* Whether stderr has room. Half of a pipe stays free for the run's own writes, which block. */
 static bool can_print(void)
 {
     const int room_bytes = fcntl(STDERR_FILENO, F_GETPIPE_SZ);
@@ -102,7 +103,7 @@ static bool can_print(void)
     return poll(&(struct pollfd){.fd = STDERR_FILENO, .events = POLLOUT}, 1, 0) > 0;
 }
 
-/* A caller may read the pipe only after this process has ended. */
+/* Waits for room, but briefly: a caller may read the pipe only after this process has ended. */
 static bool can_print_soon(void)
 {
     for (unsigned waited_ms = 0; waited_ms < LAST_WAIT_MS && !can_print(); waited_ms++)
@@ -151,8 +152,8 @@ void echo_erase(struct echo *e)
         e->has_drawn_rows = false;
 }
 
-/* Rows do not wrap, so that they can be counted. The cursor then returns to the first, so that no
- * erasure ever reaches a line that someone else has printed. */
+/* Draws rows without wrapping, so that they can be counted. The cursor then returns to the first,
+ * so that no erasure ever reaches a line that someone else has printed. */
 void echo_draw(struct echo *e, const char *live_line)
 {
     char text[ROW_BYTES], all[ROWS_MAX * ROW_BYTES + 16] = "\r\033[J\033[?7l";

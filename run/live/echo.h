@@ -4,7 +4,7 @@
 #define VIADUCT_RUN_ECHO_H
 
 struct echo;
-/* Begins at the present end of the log. NULL: the secrets cannot be read, so nothing is shown. */
+/* Follows rank 0's log from its present end. NULL: the secrets are unreadable, so nothing shows. */
 struct echo *echo_open(const char *run_dir, const char *site);
 /* Prints the rest. */
 void echo_close(struct echo *e);

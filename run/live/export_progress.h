@@ -5,8 +5,8 @@
 #include <stddef.h>
 #include <time.h>
 
-/* The newest line of progress in an export's log that has changed since `since`. Leaves `out` as it
- * is if there is none. */
+/* Gives the newest line of progress in an export's log that has changed since `since`. Leaves `out`
+ * as it is if there is none. */
 bool export_progress(const char *run_dir, time_t since, char *out, size_t size);
 
 #endif

@@ -62,7 +62,7 @@ static void print_row(FILE *out, const char *label, const struct row *r)
         fprintf(out, "not timed\n");
 }
 
-/* The report of an earlier release has no list of models. */
+/* Prints the accuracies in the report of an earlier release, which has no list of models. */
 static void print_earlier(FILE *out, const json_t *export)
 {
     const double floats = number(json_object_get(export, "float"), "accuracy"),

@@ -17,7 +17,7 @@ static bool has_file(const char *dir, const char *name)
     return access(path, F_OK) == 0;
 }
 
-/* Newest first; the caller frees them. */
+/* Returns the run's checkpoints, the newest first; the caller frees them. */
 static struct ckpt_found *list(const char *dir, uint32_t *count)
 {
     char path[PATH_MAX + 64];

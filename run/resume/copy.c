@@ -21,7 +21,8 @@
 enum { PATH_BYTES = (2 * PATH_MAX) + 64, ID_BYTES = 8 };
 
 /* ---- finding the original ---- */
-/* DIR/state/original has "JOB PATH", because a refused resume brings the original's spec back. */
+/* Finds the run that `dir` was copied from. DIR/state/original has "JOB PATH", because a refused
+ * resume brings the original's spec back. */
 static bool find_original(const char *dir, char out[PATH_MAX])
 {
     char path[PATH_BYTES];
@@ -41,7 +42,7 @@ static bool find_original(const char *dir, char out[PATH_MAX])
     return exists;
 }
 
-/* The home of the run that has written a checkpoint. from: may be without a checkpoint. */
+/* Finds the home of the run that has written a checkpoint. from: may be without a checkpoint. */
 static bool find_writer(const char *job, const struct origin *from, char out[PATH_MAX])
 {
     for (const char *p = from->dir; (p = strstr(p, "/ckpt/")); p++) {
@@ -52,7 +53,8 @@ static bool find_writer(const char *job, const struct origin *from, char out[PAT
     return home_find(job, out);
 }
 
-/* Only its link leads to a run whose checkpoint has come from elsewhere, and a rename ends that. */
+/* Returns the advice to rename a run whose checkpoint has come from elsewhere, or "". Only its link
+ * leads to such a run, and a rename ends that. */
 static const char *remedy_for(const struct origin *from, const char *original)
 {
     const size_t n = strlen(original);
@@ -80,7 +82,7 @@ static bool have_same_saves(const struct job_spec *a, const struct job_spec *b)
            is_same_place(saves_of(a, of_a), saves_of(b, of_b));
 }
 
-/* Where the copy has `folder`, if that was copied with the run. For example, the copy
+/* Finds where the copy has `folder`, if that was copied with the run. For example, the copy
  * /b/runs/first of /a/runs/first has /a/code at /b/code. */
 static bool find_counterpart(const char *dir, const char *original, const char *folder,
                              char out[PATH_BYTES])
@@ -100,7 +102,7 @@ static bool find_counterpart(const char *dir, const char *original, const char *
     return access(out, F_OK) == 0 && !home_is_same_folder(out, real);
 }
 
-/* The same for a path anywhere in a value such as "--out=/a/code/new", which need not exist yet. */
+/* Does the same for a path anywhere in a value like "--out=/a/code/new", which need not exist. */
 static bool find_counterpart_in(const char *dir, const char *original, const char *value,
                                 char out[PATH_BYTES])
 {
@@ -122,7 +124,7 @@ static bool find_counterpart_in(const char *dir, const char *original, const cha
     return false;
 }
 
-/* A program may write beside its own file, or to any path that it is given. */
+/* Refuses paths of the original's project: a program may write beside itself, or to any it gets. */
 static int check_project(const char *dir, const char *original, const struct job_spec *own,
                          struct err *err)
 {
@@ -158,7 +160,8 @@ static int check_project(const char *dir, const char *original, const struct job
                     : 0;
 }
 
-/* dir NULL: only a checkpoint was copied. to_replace: a further remedy, or "". */
+/* Refuses a spec that shares the original's project or saves. dir NULL: only a checkpoint was
+ * copied. to_replace: a further remedy, or "". */
 static int compare_folders(const char *dir, const char *original, const struct job_spec *theirs,
                            const struct job_spec *own, const char *to_replace, struct err *err)
 {
@@ -175,7 +178,7 @@ static int compare_folders(const char *dir, const char *original, const struct j
                    original, saves_of(own, path), to_replace);
 }
 
-/* Without its spec, the original has no folder that it would return to. */
+/* Compares the folders with the original's. Without its spec, that has none to return to. */
 static int check_folders(const char *dir, const char *original, const struct job_spec *spec,
                          const char *to_replace, struct err *err)
 {
@@ -191,7 +194,8 @@ static int check_folders(const char *dir, const char *original, const struct job
     return rc;
 }
 
-/* `cp -a` keeps a symbolic link to another disk, and `cp -l` makes hard links. */
+/* Refuses a copy that shares files with the original. `cp -a` keeps a symbolic link to another
+ * disk, and `cp -l` makes hard links. */
 static int check_links(const char *dir, const char *original, const struct job_spec *spec,
                        struct err *err)
 {
@@ -262,7 +266,8 @@ static int for_each(const char *dir, const char *pattern,
     return rc;
 }
 
-/* The manifest keeps its time, which is that of the save. A damaged one counts for no run. */
+/* Writes the new job ID into a manifest, which keeps its time, that of the save. A damaged one
+ * counts for no run. */
 static int give_checkpoint(const char *folder, const char *job, struct err *err)
 {
     char path[PATH_BYTES], *text = NULL;
@@ -297,7 +302,7 @@ static int write_line(const char *dir, const char *name, const char *text, struc
     return fs_publish_file(&fs_real, path, text, strlen(text), err);
 }
 
-/* The new ID comes last, so the next start repeats whatever a kill has interrupted. */
+/* Makes the copy another run. Its ID comes last, so the next start repeats what a kill has cut. */
 static int separate(const char *dir, const char *original, const char *old_job, struct err *err)
 {
     /* What gives access to the original, or names its sites, its jobs and its backups. */
@@ -324,7 +329,7 @@ static int separate(const char *dir, const char *original, const char *old_job, 
     return 0;
 }
 
-/* Its ID has come from checkpoints, or a kill has interrupted separate(). */
+/* Whether the run has another's ID: from checkpoints, or as a kill has interrupted separate(). */
 static bool has_borrowed_id(const struct rundir *run, const struct origin *from, char out[PATH_MAX])
 {
     return !home_has_run(run->path, run->job) &&

@@ -7,10 +7,10 @@
 
 struct origin;
 
-/* Before a start changes anything. ERR_CONFLICT: with this spec, the run in `dir` would change the
- * files of the run that it was copied from. */
+/* Refuses a spec with which the run in `dir` would change the files of the run that it was copied
+ * from, with ERR_CONFLICT. Call it before a start changes anything. */
 int copy_check(const char *dir, const struct job_spec *spec, struct err *err);
-/* The same for a new directory that begins at the checkpoint `from`, if that is open. */
+/* Does the same for a new directory that begins at the checkpoint `from`, if that is open. */
 int copy_check_origin(const struct origin *from, const struct job_spec *spec, struct err *err);
 /* Makes `dir`, which has a state/job, the home of its run. A copy first becomes another run. */
 int copy_settle(const char *dir, const struct job_spec *spec, const struct origin *from,

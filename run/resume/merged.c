@@ -13,7 +13,7 @@
 #include "run/run.h"
 
 /* ---- the spec ---- */
-/* The run directory that the checkpoint still lies in; false: it was copied elsewhere. */
+/* Finds the run directory that the checkpoint still lies in; false: it was copied elsewhere. */
 static bool run_of(const struct ckpt_source *source, char out[PATH_MAX])
 {
     struct rundir run;
@@ -29,7 +29,8 @@ static bool run_of(const struct ckpt_source *source, char out[PATH_MAX])
            strcmp(run.job, source->manifest->meta.job_id) == 0;
 }
 
-/* A run's own file has the private values beside it, which a manifest lacks. */
+/* Loads the first source's spec. A run's own file has the private values beside it, which a
+ * manifest lacks. */
 static int load_spec(const struct ckpt_source *first, struct job *job, struct err *err)
 {
     char run[PATH_MAX], path[2 * PATH_MAX];
@@ -122,7 +123,7 @@ static int write_report(const char *dir, const struct job_spec *spec, const stru
     return rc;
 }
 
-/* The first source's, as a job of its own. */
+/* Returns the first source's metadata, as that of a new job. */
 static struct ckpt_meta meta_of(const struct ckpt_source *source, unsigned count,
                                 const struct job *job)
 {
@@ -165,7 +166,8 @@ static int make(const char *dir, const struct ckpt_source *source, unsigned coun
     return rc;
 }
 
-/* The export takes an average for a model as trained, so the gate would miss what pruning cost. */
+/* Refuses pruned sources. The export takes an average for a model as trained, so the gate would
+ * miss what pruning cost. */
 static int check_unpruned(const struct ckpt_source *source, unsigned count, struct err *err)
 {
     for (unsigned i = 0; i < count; i++)
@@ -178,7 +180,7 @@ static int check_unpruned(const struct ckpt_source *source, unsigned count, stru
     return 0;
 }
 
-/* An average would give away an encrypted source, so it gets the key of the first such one. */
+/* Takes the key of the first encrypted source, because a plain average would give that away. */
 static int take_key(const struct ckpt_source *source, unsigned count, struct crypt_keys *keys,
                     struct job *job, struct err *err)
 {

@@ -83,7 +83,8 @@ static int find(struct origin *o, struct err *err)
                    o->given);
 }
 
-/* Sites of an own loop take the weights of the first that is there. */
+/* Refuses a site that joins before one that does not: an own loop takes the weights of the first
+ * site that is there. */
 static int check_order_of_sites(const struct job_spec *spec, struct err *err)
 {
     for (unsigned i = 1; spec->mode != MODE_LANES && i < spec->site_count; i++)
@@ -104,7 +105,8 @@ static bool same_model(const struct job_model *a, const struct job_model *b)
            memcmp(a->hidden, b->hidden, a->hidden_count * sizeof a->hidden[0]) == 0;
 }
 
-/* Before the run directory is made. Of other programs, only the servers can compare the tensors. */
+/* Refuses another built-in model, before the run directory is made. Of other programs, only the
+ * servers can compare the tensors. */
 static int check_model(const struct origin *o, const struct job_spec *spec, struct err *err)
 {
     struct job_worker script;
@@ -164,14 +166,15 @@ static int check_torchrun(const struct origin *o, const struct job_spec *spec, s
                                     : "the checkpoint's spec, not this one,");
 }
 
-/* Up to 0.5.0, the parameter servers could run the optimizer of a PyTorch script. */
+/* Whether parameter servers ran the optimizer of its PyTorch script, as they could up to 0.5.0. */
 static bool is_of_earlier_interface(const struct origin *o)
 {
     const struct ckpt_meta *m = &o->manifest.meta;
     return !m->script_json && m->model_json && strstr(m->model_json, "\"framework\"");
 }
 
-/* Each rank loads the optimizer's state from the run directory (loop/stepping/migration.py). */
+/* Refuses sites that join, because each rank loads the optimizer's state from the run directory
+ * (loop/stepping/migration.py). */
 static int check_migration(const struct job_spec *spec, struct err *err)
 {
     for (unsigned i = 0; i < spec->site_count; i++)
@@ -267,7 +270,7 @@ int origin_mark_used(const char *run_dir, const char *once, struct err *err)
     return fs_publish_file(&fs_real, path, "", 0, err);
 }
 
-/* What the run knows of a script's data (state/same-*), if the checkpoint still lies in it. */
+/* Copies the records of a script's data (state/same-*), if the checkpoint still lies in its run. */
 static int give_records(const struct origin *o, const char *run_dir, struct err *err)
 {
     char state[PATH_MAX + 64], path[2 * PATH_MAX];
@@ -301,7 +304,7 @@ static int give_records(const struct origin *o, const char *run_dir, struct err 
     return rc;
 }
 
-/* By name, because a spec without the hub numbers the sites in another way. */
+/* Matches the site by name, because a spec without the hub numbers the sites in another way. */
 unsigned origin_writer(const struct origin *o, const struct job_spec *spec)
 {
     struct err ignored = ERR_INIT;

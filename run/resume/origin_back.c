@@ -35,7 +35,7 @@ static int list(const char *run_dir, struct listing *l, struct err *err)
 }
 
 /* ---- which one ---- */
-/* False: it cannot be read. */
+/* Reads a checkpoint's metadata, without its texts. False: it cannot be read. */
 static bool meta_of(const char *dir, struct ckpt_meta *out)
 {
     struct ckpt_manifest m;
@@ -117,7 +117,7 @@ int origin_find_in_run(struct origin *o, const char *run_dir, const struct job_s
 }
 
 /* ---- setting aside ---- */
-/* Sites of an own loop prefer a newer generation, also at a lower step. */
+/* Whether `f` is later than `m`. An own loop prefers a newer generation, also at a lower step. */
 static bool is_later(const struct ckpt_found *f, const struct ckpt_meta *m)
 {
     if (f->step > m->step || (m->script_json && f->generation > m->generation))
@@ -141,7 +141,7 @@ static bool some_site_has(const char *run_dir, const char *name)
     return found;
 }
 
-/* RUN/set-aside-N has the number for the folders of all sites. */
+/* Takes the first number that is free in all sites and in RUN/set-aside-N. */
 void origin_next_aside(const char *run_dir, char name[32])
 {
     char path[PATH_MAX + 64];
@@ -161,7 +161,7 @@ static int make_folder(const char *run_dir, char name[32], struct err *err)
     return fs_mkdirs(&fs_real, path, err);
 }
 
-/* The lines that the resume will cut. With step 0 it copies any file. */
+/* Copies the lines that the resume will cut. With step 0 it copies any file whole. */
 static int keep_lines(const char *run_dir, const char *aside, const char *name, uint64_t step,
                       struct err *err)
 {
@@ -186,7 +186,7 @@ static int keep_lines(const char *run_dir, const char *aside, const char *name, 
     return done ? 0 : err_errno(err, why, "cannot write %s", path);
 }
 
-/* Hard links cost no space, and an export replaces files instead of writing into them. */
+/* Copies a tree by hard links, which cost no space. An export only replaces files. */
 static bool link_tree(const char *from, const char *to, unsigned depth)
 {
     char old[PATH_MAX], made[PATH_MAX];
@@ -216,7 +216,7 @@ static bool is_folder_with_files(const char *path)
     return found;
 }
 
-/* A finished export has its result, and folders with models beside it. */
+/* Whether the run has a finished export: a result, and folders with models beside it. */
 static bool has_exported_model(const char *run_dir)
 {
     char path[PATH_MAX + NAME_MAX + 64];
@@ -263,7 +263,7 @@ int origin_keep_export(const char *run_dir, bool exports, struct err *err)
     return 0;
 }
 
-/* Inside the site's folder, which may be a mount of its own. */
+/* Moves a checkpoint aside, inside the site's folder, which may be a mount of its own. */
 static int move_aside(const char *run_dir, const char *aside, const struct ckpt_found *f,
                       struct err *err)
 {
@@ -277,7 +277,7 @@ static int move_aside(const char *run_dir, const char *aside, const struct ckpt_
     return fs_fsync_parent(&fs_real, folder, err);
 }
 
-/* The newest generation so far; then generation, round and step of the checkpoint. */
+/* Records the newest generation so far; then generation, round and step of the checkpoint. */
 static int write_record(const struct ckpt_meta *m, const char *run_dir, struct err *err)
 {
     char path[PATH_MAX + 64], text[100];

@@ -18,7 +18,7 @@ static const char *folder_of(const struct origin *o, uint32_t i, char out[PATH_M
     return out;
 }
 
-/* A store that fails now is an error, because the resume would silently differ. */
+/* Fetches the other sites' copies. A store's failure is an error, or the resume would differ. */
 static int fetch_others(struct origin *o, const struct backup_catalog *c, uint32_t base,
                         uint64_t fetched_site, struct err *err)
 {
@@ -38,7 +38,7 @@ static int fetch_others(struct origin *o, const struct backup_catalog *c, uint32
     return 0;
 }
 
-/* The address names one site or copy, but a resume needs all sites of that step. */
+/* Fetches the rest of that step: the address names one site or copy, but a resume needs all. */
 static int fetch_beside(struct origin *o, const char *root, const struct backup_copy *fetched,
                         const char *dir, struct err *err)
 {

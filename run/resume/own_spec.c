@@ -55,7 +55,8 @@ static void read_record(const char *dir, struct record *r)
     free(text);
 }
 
-/* False: an override has a secret, which no printed line may repeat, or they fit into no line. */
+/* Quotes the spec's file and the overrides for a shell. False: an override has a secret, which no
+ * printed line may repeat, or they fit into no line. */
 static bool quote_words(const struct run_request *q, char *out, size_t size)
 {
     size_t n = shell_quote(out, size, q->spec);

@@ -4,9 +4,9 @@
 
 #include "run/run.h"
 
-/* q: the command that has given the run its present spec; NULL: `viaduct apply` has. */
+/* Records the command that has given the run its present spec. q NULL: `viaduct apply` has. */
 int own_spec_keep(const char *dir, const struct run_request *q, struct err *err);
-/* The file and the overrides of that command, quoted for the shell in which it was given.
+/* Gives the file and the overrides of that command, quoted for the shell in which it was given.
  * False: they would no longer give the run's spec. */
 bool own_spec_words(const char *dir, char *out, size_t size);
 /* Warns on stderr if `file` is a run's copy, and lacks a later edit of the user's file. */

@@ -16,7 +16,7 @@
 #define REQUEST "\"request\": "
 
 /* ---- the record ---- */
-/* The record's beginning, which names the weights. False: the run has exported none. */
+/* Gives the record's beginning, which names the weights. False: the run has exported none. */
 static bool head_of(const char *first, char out[HEAD_BYTES])
 {
     char weights[SHA256_HEX], state[SHA256_HEX];
@@ -33,7 +33,7 @@ static bool head_of(const char *first, char out[HEAD_BYTES])
     return true;
 }
 
-/* NULL: there is none, or it is of other weights. Else malloc. */
+/* Returns the recovery run's lineage; malloc. NULL: there is none, or it is of other weights. */
 static char *read_record(const char *first)
 {
     char path[PATH_MAX + 64], head[HEAD_BYTES];
@@ -135,7 +135,7 @@ void recovery_link(const char *dir)
 }
 
 /* ---- a start ---- */
-/* Beside the old name, so that the path of its teacher stays right. */
+/* Moves an earlier recovery run beside its old name, so that its teacher's path stays right. */
 static int set_aside(const struct recovery *r, struct err *err)
 {
     char to[PATH_MAX + 16];
@@ -155,7 +155,7 @@ static int set_aside(const struct recovery *r, struct err *err)
     return fs_fsync_parent(&fs_real, to, err);
 }
 
-/* Joined machines have tokens for the identity that the first run has prepared. */
+/* Takes the identity that the first run has prepared, for which joined machines have tokens. */
 static void take_identity(const struct recovery *r)
 {
     char from[PATH_MAX + 32], to[PATH_MAX + 32];

@@ -12,7 +12,7 @@ struct recovery {
 };
 /* Turns `job` into that of the second run. One that does something else is moved out of the way. */
 int recovery_prepare(struct recovery *r, const char *first, struct job *job, struct err *err);
-/* Once its folder is open and locked. */
+/* Writes the second run's lineage, once its folder is open and locked. */
 int recovery_record(const struct recovery *r, struct err *err);
 
 #endif

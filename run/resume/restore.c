@@ -55,8 +55,8 @@ static void tell(void *arg, const char *kind, uint64_t steps, const char *text)
                   strcmp(kind, "checkpoint_restored") == 0 ? "" : "warning: ", text);
 }
 
-/* *newest: on the disk, before and after. A site that lacks its part of that state asks for it
- * later, unless a new branch begins, which hides the earlier copies. */
+/* Downloads newer copies. *newest: on the disk, before and after. A site that lacks its part of
+ * that state asks for it later, unless a new branch begins, which hides the earlier copies. */
 static int fetch(const char *dir, const struct job_spec *spec, struct backup_stores *s,
                  bool keeps_branch, struct backup_point *newest, struct err *err)
 {
@@ -152,7 +152,7 @@ static bool lists_newest(const struct on_disk *d, const struct backup_stores *s,
     return false;
 }
 
-/* Without a log, nothing annuls an abandoned checkpoint, so it could win against a download. */
+/* Refuses an abandoned checkpoint. Without a log nothing annuls it, so it could beat a download. */
 static int check_not_abandoned(const struct on_disk *d, const struct backup_stores *history,
                                struct err *err)
 {
@@ -239,7 +239,7 @@ static int select_by_name(const char *dir, const char *name, struct backup_store
     return 0;
 }
 
-/* The sites of a hub take the newest copy, so the address can only choose the run. */
+/* Selects the run at that address. It cannot choose a step: a hub's sites take the newest copy. */
 static int select_by_address(const char *from, struct backup_stores *s, struct err *err)
 {
     char address[PATH_MAX], given[STORE_ADDRESS_BYTES];
@@ -260,7 +260,8 @@ static int select_by_address(const char *from, struct backup_stores *s, struct e
                                from);
 }
 
-/* The lost start may have had overrides. Other keys differ because a site wrote the manifest. */
+/* Prints the changes that overrides of the lost start may explain. The lost start may have had
+ * overrides. Other keys differ because a site wrote the manifest. */
 static void tell_changes(char *changes)
 {
     static const char *const shown[] = {"  worker.args", "  worker.env", "  private values",
@@ -271,7 +272,8 @@ static void tell_changes(char *changes)
                 (void)fprintf(stderr, "viaduct run: compared with the stored run, %s\n", line + 2);
 }
 
-/* Before the directory gets anything, so that a new run can still start there. */
+/* Checks the spec against the stored one before the directory gets anything, so that a new run can
+ * still start there. */
 static int check_spec(const struct backup_stores *s, const struct job *job, struct err *err)
 {
     struct ckpt_manifest m;
@@ -288,7 +290,7 @@ static int check_spec(const struct backup_stores *s, const struct job *job, stru
     return rc;
 }
 
-/* The latest start may have been a trial beside a run that went on. */
+/* Warns of a copy with more steps: the latest start may have been a trial beside the real run. */
 static void warn_of_more_steps(const struct backup_stores *s)
 {
     char address[PATH_MAX];

@@ -7,17 +7,18 @@
 
 /* For a new run: warns if the user may have meant to resume. */
 void restore_warn_of_stored_run(const struct job_spec *spec);
-/* DIR has a run. It gets the stores' newest checkpoint, unless it has that, or is a hub. */
+/* Gives the run in DIR the stores' newest checkpoint, unless it has that, or is a hub. */
 int restore_checkpoint(const char *dir, const struct job_spec *spec, struct err *err);
-/* DIR is empty, and gets what a resume needs. from: an address that names the run, or NULL. */
+/* Fills the empty DIR with what a resume needs. from: an address that names the run, or NULL. */
 int restore_run(const char *dir, const struct job *job, const char *from, struct err *err);
-/* The highest leader of which a store has a copy. */
+/* Returns the highest leader of which a store has a copy. */
 uint32_t restore_stored_leader(const struct job_spec *spec, const char *job);
-/* For `--resume --from` without a log. Stores order copies by leader first, so the run counts its
- * generations as their highest leader. Otherwise that leader's abandoned copies stay the newest. */
+/* Lets the run count its generations as the stores' highest leader, for `--resume --from` without a
+ * log. Stores order copies by leader first, so that one's abandoned copies would stay the
+ * newest. */
 int restore_outrank_hubs(const struct rundir *run, const struct job_spec *spec, struct err *err);
 
-/* restore_hub.c. s: has the run's present history, and at least one copy. */
+/* restore_hub.c: makes DIR a new hub. s: has the run's present history, and at least one copy. */
 int restore_hub(const char *dir, const struct job *job, const struct backup_stores *s,
                 struct err *err);
 

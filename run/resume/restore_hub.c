@@ -10,7 +10,7 @@
 #include "run/resume/restore.h"
 #include "run/takeover/takeover.h"
 
-/* A hub has no checkpoint that would show a wrong key. */
+/* Checks that the keys open a stored copy, because a hub has no checkpoint to show a wrong one. */
 static int check_key(const struct job_spec *spec, const struct backup_stores *s, struct err *err)
 {
     struct crypt_keys keys;
@@ -21,7 +21,7 @@ static int check_key(const struct job_spec *spec, const struct backup_stores *s,
     return err->code;
 }
 
-/* Without one of them, the next step would have another batch. */
+/* Returns the checkpoint's sites as bits. Without one, the next step would have another batch. */
 static uint8_t members_of(const struct ckpt_manifest *m, const struct job_spec *spec)
 {
     struct ckpt_sites members;

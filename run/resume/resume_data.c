@@ -11,7 +11,7 @@
 #include "lib/report/report.h"
 #include "run/rundirs.h"
 
-/* False: this host cannot read it. The workers say why, if they cannot either. */
+/* Hashes the data set. False: this host cannot read it. The workers say why, if they fail too. */
 static bool hash_of(const struct job_dataset *files, char out[SHA256_HEX])
 {
     struct dataset data;

@@ -43,7 +43,7 @@ static const char *path_of(char out[PATH_MAX], const char *folder, const char *n
     return out;
 }
 
-/* With its mode and its time. A file that does not exist has no copy. */
+/* Copies a file with its mode and its time. A file that does not exist has no copy. */
 static bool copy_file(const char *from, const char *to)
 {
     char bytes[1 << 16];
@@ -151,7 +151,8 @@ static bool some_site_failed(const struct resume_undo *u, const char *dir)
     return found;
 }
 
-/* A hub only sends such a site away, and waits for it until the user stops the run. */
+/* Whether the script has failed. A hub only sends such a site away, and waits for it until the user
+ * stops the run. */
 static bool script_failed(const struct resume_undo *u, const char *dir, const struct job_spec *spec,
                           int code)
 {
@@ -178,7 +179,7 @@ bool resume_was_refused(const struct resume_undo *u, const char *dir, const stru
            !(metrics_newest(dir, &newest) && newest.step > u->step);
 }
 
-/* The stores have taken the earlier checkpoint for the run's newest. Only a later branch wins. */
+/* Uploads a new branch, because the stores have taken the earlier checkpoint for the newest. */
 static void update_stores(const char *dir, const struct job_spec *spec)
 {
     struct err why = ERR_INIT;

@@ -94,7 +94,7 @@ static bool has_later_token(const struct successor *s, const char *file, struct 
            strcmp(out->secret, s->given.secret) == 0;
 }
 
-/* A draft comes first, because the hub of an earlier takeover may answer too. */
+/* Stores the token if it is later. A draft comes first, as an earlier takeover's hub may answer. */
 static int store_if_later(struct successor *s, struct bytes text, struct err *err)
 {
     char path[PATH_BYTES + 32];
@@ -130,8 +130,8 @@ bool successor_is_found(const struct successor *s)
 }
 
 /* ---- the question ---- */
-/* A hub needs two proofs. The link has checked the first: a site's key that the run's authority has
- * certified, and that is not revoked. The second is the secret, so that is not sent. */
+/* Asks the hub for a token, without sending the secret, which is the hub's second proof. The link
+ * has checked the first: a site's key that the run's authority has certified, and not revoked. */
 static void on_opened(void *arg, struct link *link, const struct msg_hello *peer)
 {
     const struct successor *s = arg;
@@ -222,7 +222,7 @@ static int change_over(struct successor *s, struct join_request q, struct err *e
     return 0;
 }
 
-/* A lost machine may not answer at all, and the site's own heartbeats must continue meanwhile. */
+/* Asks in a child: a lost machine may never answer, and the site's heartbeats must continue. */
 void successor_tend(struct successor *s, const struct join_request *q, bool has_coordinator)
 {
     struct process_end end;

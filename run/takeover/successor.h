@@ -19,8 +19,9 @@
 
 #define SUCCESSOR_TOKEN_FILE "%s/state/hub.token"
 
-/* NULL unless that is a reusable token. address NULL: the token's. dir: the folder of a site or of
- * an earlier hub. Its access list judges the new hub's key, and it gets the new token. */
+/* Prepares the search for a later hub. NULL unless that is a reusable token. address NULL: the
+ * token's. dir: the folder of a site or of an earlier hub. Its access list judges the new hub's
+ * key, and it gets the new token. */
 struct successor *successor_open(const char *token_file, const char *address, const char *dir);
 void successor_close(struct successor *s);
 /* Asks for a later hub than the one in use, and blocks meanwhile. It skips the question for some

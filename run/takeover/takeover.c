@@ -141,7 +141,7 @@ static int check_not_complete(const struct taking *t, struct err *err)
 }
 
 /* ---- the hub's run directory ---- */
-/* Also with what a start has left that was refused or killed. */
+/* Whether the folder is empty, apart from what a refused or killed start has left. */
 static bool is_empty(const char *dir)
 {
     bool empty = true, begun = has_file(dir, "state") && !has_file(dir, "state/tls");
@@ -155,7 +155,7 @@ static bool is_empty(const char *dir)
     return empty;
 }
 
-/* *again: an earlier start of this command has made it. */
+/* Accepts an empty folder, or the newest hub. *again: an earlier start of this command made it. */
 static int look_at_run(struct taking *t, bool *again, struct err *err)
 {
     struct rundir run;
@@ -174,7 +174,8 @@ static int look_at_run(struct taking *t, bool *again, struct err *err)
                    t->run);
 }
 
-/* The sites that had joined survive; the others shared the coordinator's disk. */
+/* Chooses the new leader's number and its sites. The sites that had joined survive; the others
+ * shared the coordinator's disk. */
 static int choose_terms(struct taking *t, struct err *err)
 {
     const struct job_spec *was = &t->before.spec;
@@ -199,7 +200,7 @@ static int choose_terms(struct taking *t, struct err *err)
     return 0;
 }
 
-/* The valid keys too: after a revocation, a site counts as out if none is listed. */
+/* Copies a site's keys, also the valid ones: after a revocation, it is out if none is listed. */
 static int inherit_keys(const struct taking *t, const struct access_entry *holder, struct err *err)
 {
     char what[ACCESS_WHAT_BYTES];
@@ -219,7 +220,7 @@ static int inherit_keys(const struct taking *t, const struct access_entry *holde
     return rc;
 }
 
-/* A revoked site gets no token, and nobody waits for it. */
+/* Copies the revocations to the new hub. A revoked site gets no token, and nobody waits for it. */
 static int inherit_revocations(struct taking *t, struct err *err)
 {
     for (unsigned i = 0; i < t->hub.spec.site_count; i++) {
@@ -274,7 +275,7 @@ static bool same_text(const char *given, const char *stored)
     return !given || (stored && strcmp(given, stored) == 0);
 }
 
-/* Sites have its address by now. */
+/* Keeps the hub's stored spec, and refuses another --door: sites have its address by now. */
 static int keep_spec(struct taking *t, struct err *err)
 {
     TRY(load_spec(t->run, &t->hub, NULL, err));
@@ -287,7 +288,7 @@ static int keep_spec(struct taking *t, struct err *err)
     return 0;
 }
 
-/* state/job comes last: before it, the folder counts as empty. */
+/* Fills the hub's folder. state/job comes last: before it, the folder counts as empty. */
 static int prepare_run(struct taking *t, bool lives, bool again, struct err *err)
 {
     char path[PATH_BYTES], text[sizeof t->site_dir.job + 1];
@@ -343,7 +344,7 @@ static void tell_terms(const struct taking *t)
     }
 }
 
-/* This machine may have no access to those clusters. */
+/* Prints commands that label the sites' Jobs. This machine may have no access to the clusters. */
 static void tell_jobs(const struct taking *t)
 {
     const struct job_spec *was = &t->before.spec;
@@ -389,7 +390,7 @@ static int start_hub(struct taking *t, struct err *err)
     return launch(argv, NULL, &t->hub_pid, err);
 }
 
-/* The hub stops the site, so a signal is for the hub while that runs. */
+/* Reaps the children, and passes a signal on: to the hub while that runs, as it stops the site. */
 static void look_after_children(struct taking *t)
 {
     struct process_end end;
@@ -424,7 +425,7 @@ static struct join_request join_of(const struct taking *t, const char *token)
                                  .dir = t->site_dir.path};
 }
 
-/* With a token of its own: a killed start may have used the hub's. */
+/* Enrols the site at the hub, with a token of its own: a killed start may have used the hub's. */
 static int change_over(struct taking *t, struct err *err)
 {
     unsigned own = 0;
@@ -443,7 +444,8 @@ static int change_over(struct taking *t, struct err *err)
                    t->followed.address);
 }
 
-/* Whoever started a site of several nodes, or a Slurm or MPI job, must do that again. */
+/* Starts the site, unless it runs. Whoever started a site of several nodes, or a Slurm or MPI job,
+ * must do that again. */
 static int start_site(struct taking *t, struct err *err)
 {
     const struct job_site *site = &t->before.spec.sites[t->site];
@@ -478,7 +480,8 @@ static void wait_for_children(struct taking *t)
         look_after_children(t);
 }
 
-/* lives: the hub of a killed start of this command still runs. It is left to itself. */
+/* Starts the hub and the site, and waits for them. lives: the hub of a killed start of this command
+ * still runs. It is left to itself. */
 static int run_hub(struct taking *t, bool lives, struct err *err)
 {
     struct sigaction act = {.sa_handler = on_signal, .sa_flags = SA_RESTART};

@@ -16,15 +16,16 @@ int takeover_copy_script(struct job *hub, const char *site_dir, const char *run_
                          struct err *err);
 
 struct job_spec;
-/* Before a resume. ERR_CONFLICT: a later hub has the run. A new hub tells export.registry. */
+/* Refuses a resume with ERR_CONFLICT if a later hub has the run. A new hub tells
+ * export.registry. */
 int takeover_fence(const char *dir, const struct job_spec *spec, struct err *err);
-/* Its check of the host, for a folder that gets its job's ID from a checkpoint only later. */
+/* Does only its check of the host, for a folder that gets its job's ID from a checkpoint later. */
 int takeover_fence_host(const char *job, const struct job_spec *spec, struct err *err);
 /* Asks at the run's own addresses for a hub that has kept one of its tokens. ERR_CONFLICT: there is
  * one, now or at an earlier start. is_patient: nobody waits for this command. */
 int takeover_fence_successor(const char *dir, const struct job_spec *spec, bool is_patient,
                              struct err *err);
-/* The highest that export.registry knows, or 0. */
+/* Returns the highest leader that export.registry knows, or 0. */
 uint32_t takeover_registered_leader(const struct job_spec *spec, const char *job);
 
 /* Stores reusable tokens in the folder of a new hub. files: with commas between them, or NULL. */

@@ -45,7 +45,8 @@ static int claim_registry(const char *dir, const struct job_spec *spec, struct e
     return 0;
 }
 
-/* Its own sites may have joined the new hub, and their seals have the same names. */
+/* Refuses a resume on a host where a site follows a new hub. Its own sites may have joined the new
+ * hub, and their seals have the same names. */
 int takeover_fence_host(const char *job, const struct job_spec *spec, struct err *err)
 {
     if (job_has_hub(spec) || !shm_is_taken_over(job))
@@ -83,7 +84,8 @@ static bool has_token(const char *file, struct enrol_token *out)
     return enrol_look_at_token(file, out, &(struct err)ERR_INIT) == 0 && out->address[0];
 }
 
-/* A later hub may be at the addresses of a kept token, and its site may never have joined here. */
+/* Whether a later hub answers for that site. It may be at the addresses of a kept token, and its
+ * site may never have joined here. */
 static bool finds_for_site(const char *dir, const char *site, bool is_patient)
 {
     char own_file[PATH_MAX], kept_file[PATH_MAX];

@@ -14,7 +14,7 @@
 
 #define DEPTH_MAX 16
 
-/* What follows the folder in a path below it, or NULL. */
+/* Returns what follows the folder in a path below it, or NULL. */
 static const char *below(const char *path, const char *folder)
 {
     const size_t n = strlen(folder);
@@ -48,7 +48,8 @@ static int link_to(const char *from, const char *to, struct err *err)
     return 0;
 }
 
-/* Also what the user has put beside the script. Large files are data, and get only a link. */
+/* Copies a tree, also what the user has put beside the script. Large files are data, and get only a
+ * link. */
 static int copy_tree(const char *from, const char *to, unsigned depth, struct err *err)
 {
     char old[PATH_MAX], made[PATH_MAX];

@@ -20,7 +20,7 @@ bool takeover_keeps_token(const char *run_dir, const char *site)
     return access(path, F_OK) == 0;
 }
 
-/* The hub's start then makes a token with this secret and its own certificates. */
+/* Stores a token's secret, with which the hub's start makes one that has its own certificates. */
 static int keep_secret(const char *run_dir, const struct enrol_token *t, struct err *err)
 {
     char path[PATH_BYTES], head[300], hash[SHA256_HEX];
@@ -37,7 +37,7 @@ static int keep_secret(const char *run_dir, const struct enrol_token *t, struct 
     return fs_publish_secret(&fs_real, path, hash, strlen(hash), err);
 }
 
-/* With the copy, this hub can ask for a later one as the site's machines do. */
+/* Copies the token, with which this hub can ask for a later one as the site's machines do. */
 static int keep_copy(const char *file, const char *run_dir, const char *site, struct err *err)
 {
     char path[PATH_BYTES];
