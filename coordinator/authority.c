@@ -49,7 +49,7 @@ static int issue_for_scraper(const struct rundir *run, struct err *err)
     return list_key(run, "scraper", ROLE_VIEWER, err);
 }
 
-/* A server's certificate that names the host, and one for Prometheus. */
+/* Issues a server's certificate that names the host, and one for Prometheus. */
 static int issue_for_metrics(const struct rundir *run, const char *listen, struct err *err)
 {
     char host[HOST_BYTES] = "", tls[PATH_BYTES];
@@ -62,7 +62,8 @@ static int issue_for_metrics(const struct rundir *run, const char *listen, struc
     return issue_for_scraper(run, err);
 }
 
-/* A resume may have made a revoked site permanent. Then its keys must be listed, and be new. */
+/* Issues the certificates of a permanent site. A resume may have made a revoked site permanent.
+ * Then its keys must be listed, and be new. */
 static int issue_for_site(const struct rundir *run, const char *site, struct err *err)
 {
     static const enum role roles[] = {ROLE_AGENT, ROLE_WORKER, ROLE_PS, ROLE_EXPORT};
@@ -108,8 +109,8 @@ int authority_list_key(const struct rundir *run, const char *name, const char *k
 }
 
 /* ---- revocation ---- */
-/* Also the tokens for the recovery run, which a machine gets when it joins, and the copies of its
- * keys that an earlier release has kept. */
+/* Removes a holder's tokens, also those for the recovery run, which a machine gets when it joins,
+ * and the copies of its keys that an earlier release has kept. */
 static int drop_secrets(const struct rundir *run, const char *name, struct err *err)
 {
     static const char *const dirs[] = {".", ENROL_NEXT_DIR, "recovery"};
@@ -192,7 +193,7 @@ static bool is_last_key_of_site(const struct access *list, const struct access_e
     return e->role == ACCESS_SITE && e->key[0] && !e->revoked && valid == 1;
 }
 
-/* A revocation ends only what the run has issued. */
+/* Prints what a revoked site may still have: a revocation ends only what the run has issued. */
 static void tell_what_it_keeps(const struct rundir *run, const struct job_spec *spec, FILE *out)
 {
     char secrets[sizeof run->path + sizeof SECRETS_FILE];

@@ -10,7 +10,7 @@
 
 #define TOLERANCE 1e-4 /* of the scale, as in python/viaduct/loop/data/checksums.py */
 
-/* Skips what is no `key=value`, or too long. False at the end. */
+/* Reads the next `key=value`, and skips other words and those too long. False at the end. */
 static bool next_word(const char **text, char key[FACT_BYTES], char value[FACT_BYTES])
 {
     while (*(*text += strspn(*text, " "))) {

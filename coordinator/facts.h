@@ -17,10 +17,10 @@ struct fact_difference {
 bool facts_next_difference(const char *known, const char **told, struct fact_difference *out);
 /* Appends the words whose keys `known` lacks, as far as they fit. Returns whether it added any. */
 bool facts_add(char *known, size_t size, const char *told);
-/* The next fact that names a Python or configuration file below the script's folder. After "./" it
- * lies below the working folder. False at the end. */
+/* Finds the next fact that names a Python or configuration file below the script's folder. After
+ * "./" it lies below the working folder. False at the end. */
 bool facts_next_file(const char **told, char name[FACT_BYTES], char checksum[FACT_BYTES]);
-/* CRC-32 without line ends, as script_files() of python/viaduct/consistency/facts.py. */
+/* Writes the CRC-32 without line ends, as script_files() of python/viaduct/consistency/facts.py. */
 void facts_file_checksum(const unsigned char *text, size_t size, char out[FACT_BYTES]);
 
 #endif

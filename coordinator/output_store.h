@@ -12,7 +12,7 @@ struct output_rank {
     uint64_t segment_bytes;
 };
 
-/* For a site with so many ranks, whose files then take at most 256 MiB. */
+/* Returns the size of a segment, so that the files of so many ranks take at most 256 MiB. */
 uint64_t output_segment_bytes(unsigned ranks);
 int output_store_policy(const char *log_dir, const char *site, enum output_policy policy,
                         struct err *err);

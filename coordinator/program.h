@@ -22,14 +22,14 @@ struct alarms {
     uint64_t nan_step;
 };
 
-/* False: the notice is no alarm. */
+/* Records a notice that is an alarm. False: it is none. */
 bool alarms_take(struct alarms *a, const struct msg_notice *m);
 
-/* False: the value is no state of the program. */
+/* Records a value that is a state of the program. False: it is none. */
 bool program_take(struct program *p, unsigned site, const struct given_value *v, uint64_t now_ms);
 /* Moves the loss and the learning rate from the values into their line. */
 void program_fill_line(struct program *p, struct metric_values *values, struct metric *line);
-/* The lowest rank of that site for which others wait, or -1. */
+/* Returns the lowest rank of that site for which others wait, or -1. */
 int64_t program_awaited_rank(const struct program *p, unsigned site, uint64_t now_ms);
 
 #endif

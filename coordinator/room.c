@@ -20,8 +20,8 @@ void room_give_up(const struct shell *s)
         unlink(path);
 }
 
-/* For reading, too: where there is no fallocate, glibc reads what is there. Without that room only
- * the last words on a full disk are lost. */
+/* Reserves disk space for the last words, and only those are lost without it. The file is opened
+ * for reading, too: where there is no fallocate, glibc reads what is there. */
 void room_keep(struct shell *s)
 {
     char path[700];

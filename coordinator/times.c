@@ -36,8 +36,9 @@ static void add(struct time_sums *to, const struct time_sums *more)
     }
 }
 
-/* The site that comes last to an exchange spends the least time in it, and that is the link's time.
- * For the rest, the others have waited for this site. So no clocks of two machines are compared. */
+/* Sums up the times of one step. The site that comes last to an exchange spends the least time in
+ * it, and that is the link's time. For the rest, the others have waited for this site. So no clocks
+ * of two machines are compared. */
 static struct time_sums sums_of(const struct open_step *o)
 {
     struct time_sums one = {.steps = 1};
@@ -61,7 +62,8 @@ static struct time_sums sums_of(const struct open_step *o)
     return one;
 }
 
-/* It holds whole rounds, so that all windows have the same share of exchanges and seals. */
+/* Whether a window is long enough. It holds whole rounds, so that all windows have the same share
+ * of exchanges and seals. */
 static bool window_is_full(const struct time_sums *w, const struct job_spec *spec)
 {
     const uint32_t period =

@@ -39,18 +39,18 @@ struct time_book { /* zeroed: empty */
 
 /* ---- times.c ---- */
 bool times_measures(const struct job_spec *spec, unsigned part);
-/* One rank's times. ranks: how many tell each step. */
+/* Adds one rank's times to the book. ranks: how many tell each step. */
 void times_take(struct time_book *b, const struct job_spec *spec, unsigned site, unsigned ranks,
                 const struct step_times *t);
 /* Fills the parts of a line, as means per step. Steps that are told late go into the next line. */
 void times_of_line(struct time_book *b, const struct job_spec *spec, struct metric *m);
 void times_go_back(struct time_book *b, uint64_t step);
-/* recent: of the last one or two windows only */
+/* Returns how a mean step's time is split. recent: of the last one or two windows only. */
 struct time_split times_split(const struct time_book *b, const struct job_spec *spec, bool recent);
 
 /* ---- overhead.c ---- */
 void overhead_see(struct overhead *o, const struct job_spec *spec, const double window[TIME_PARTS]);
-/* True at most once. */
+/* Writes a notice if Viaduct takes much of the training's time. Returns true at most once. */
 bool overhead_notice(struct overhead *o, const struct job_spec *spec, uint64_t step,
                      char text[TEXT_LIMIT]);
 

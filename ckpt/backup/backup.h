@@ -41,16 +41,16 @@ struct backup_catalog {
     struct store_files listing; /* owns the files of all copies */
     struct store_files pools;   /* their objects, below `root`; hashed: pool_verify has read it */
 };
-/* address: as in checkpoint.to, or a folder below it, down to one copy. */
+/* Lists the copies at an address: as in checkpoint.to, or a folder below it, down to one copy. */
 int backup_list(const char *address, struct backup_catalog *out, struct err *err);
 void backup_catalog_fini(struct backup_catalog *c);
-/* Returns out. name: of a file in the copy, or "". */
+/* Writes a copy's address, and returns out. name: of a file in the copy, or "". */
 const char *backup_address(const char *root, const struct backup_copy *copy, const char *name,
                            char out[PATH_MAX]);
 
 /* ---- core.c ---- */
 bool backup_is_encrypted(const struct backup_copy *copy);
-/* The first verified copy of that point of the training, at any site; c->count: none. */
+/* Finds the first verified copy of that point of the training, at any site; c->count: none. */
 uint32_t backup_find_state(const struct backup_catalog *c, const struct backup_copy *like);
 
 /* Where a state is in one history. With lanes, the round is 0. Zeros: before all states. */
@@ -74,15 +74,16 @@ struct backup_stores {
     uint32_t count;
     struct err unread; /* of a store whose copies are unknown; code 0: there is none */
 };
-/* hurry: nothing is known to be missing, so a silent store gets only seconds. */
+/* Lists the finished copies in all stores of the spec. hurry: nothing is known to be missing, so a
+ * silent store gets only seconds. */
 void backup_stores_open(struct backup_stores *s, const struct job_spec *spec, bool hurry);
 void backup_stores_close(struct backup_stores *s);
-/* ADDRESS/JOB[-BRANCH]. Returns out. */
+/* Writes the address of a copy's run, ADDRESS/JOB[-BRANCH]. Returns out. */
 const char *backup_run_address(const struct backup_copy *copy, char out[PATH_MAX]);
-/* The first undamaged manifest of that run, from `first` on. Returns its index, or an error. */
+/* Reads that run's first undamaged manifest from `first` on. Returns its index, or an error. */
 int backup_stores_manifest(const struct backup_stores *s, const struct backup_copy *first,
                            struct ckpt_manifest *out, struct err *err);
-/* The caller frees *out with job_fini, also after an error. */
+/* Loads the spec in a manifest. The caller frees *out with job_fini, also after an error. */
 int backup_load_spec(const struct ckpt_manifest *m, struct job *out, struct err *err);
 /* Counts the runs of that name. *newest: of the one with the most steps. */
 unsigned backup_stores_find_runs(struct backup_stores *s, const char *name, unsigned runs_max,
@@ -103,23 +104,25 @@ struct backup_restore {
     struct backup_point newest; /* that is on the disk now; after an error, that is missing */
     struct err damage;          /* of a copy that was passed over */
 };
-/* s: after backup_select_history. Only damage lets it take an older state than the newest. */
+/* Puts the newest state onto the run's disk. Only damage lets it take an older one. s: after
+ * backup_select_history. */
 int backup_restore(struct backup_stores *s, struct backup_restore *r, struct err *err);
-/* Reads only the start of each file. */
+/* Checks that the keys open a copy. It reads only the start of each file. */
 int backup_check_key(const struct backup_copy *copy, const struct crypt_keys *keys,
                      struct err *err);
 
 /* ---- restore.c ---- */
 int backup_manifest(const char *root, const struct backup_copy *copy, struct ckpt_manifest *out,
                     struct err *err);
-/* Reads every byte, and needs neither disk nor key. */
+/* Checks a copy against its manifest. It reads every byte, and needs neither disk nor key. */
 int backup_verify(const char *root, const struct backup_copy *copy, struct err *err);
-/* backup_list with at least one copy that was finished, and all of one run. */
+/* Lists as backup_list does, and fails unless a copy was finished and all are of one run. */
 int backup_list_run(const char *address, struct backup_catalog *out, struct err *err);
 /* Downloads and verifies one copy. After an error, `dir` is gone. */
 int backup_fetch(const char *root, const struct backup_copy *copy, const char *dir,
                  struct err *err);
-/* The newest that is not damaged; it names others on stderr. Returns its index, or an error. */
+/* Downloads the newest undamaged copy, and names others on stderr. Returns its index or an
+ * error. */
 int backup_fetch_newest(const struct backup_catalog *c, const char *dir, struct err *err);
 /* Whether a resume from copy `base` also uses copy i. */
 bool backup_goes_with(const struct backup_catalog *c, uint32_t base, uint32_t i);
@@ -128,11 +131,11 @@ int backup_keep(const char *root, const struct backup_copy *copy, bool keep, str
 /* ---- warnings.c: on stderr ---- */
 void backup_warn_of_rollback(const struct backup_catalog *c, uint32_t chosen);
 void backup_warn_of_partial_step(const struct backup_catalog *c);
-/* dir: the download of the chosen copy. */
+/* Warns of each site that the chosen state lacks. dir: the download of the chosen copy. */
 void backup_warn_of_missing_sites(const struct backup_catalog *c, uint32_t chosen, const char *dir);
 
 /* ---- rekey.c ---- */
-/* 1: the keys open all its files; 0: they do not; or an error. It reads only their starts. */
+/* Returns 1 if the keys open all its files, 0 if not, or an error. It reads only their starts. */
 int backup_opens(const char *root, const struct backup_copy *copy, const struct crypt_keys *keys,
                  struct err *err);
 /* Deletes copy i after it has verified one with the first key. The caller holds the run's lock. */
@@ -158,7 +161,7 @@ void backup_temporary_close(struct backup_temporary *t);
 /* With `--request FILE` in place of --store, it answers one request in this folder, and ends. */
 #define BACKUP_REQUESTS_DIR "state/restore"
 int backup_uploader_main(int argc, char **argv);
-/* Where that run's copies go: a recovery run has a folder of its own. */
+/* Writes where that run's copies go: a recovery run has a folder of its own. */
 int backup_root(const struct job_spec *spec, const char *address, char out[STORE_ADDRESS_BYTES],
                 struct err *err);
 /* Brings one store up to date with a run. It reads the copies that are there, and replaces damaged
@@ -168,7 +171,8 @@ int backup_upload(const char *run_dir, const struct job_spec *spec, const char *
 
 /* ---- shelf.c ---- */
 uint64_t backup_branch(const char *run_dir);
-/* The run's numbers no longer follow those in its stores: it has lost its log, or goes back. */
+/* Starts a new branch, for a run whose numbers no longer follow those in its stores: it has lost
+ * its log, or goes back. */
 int backup_begin_branch(const char *run_dir, struct err *err);
 
 #endif

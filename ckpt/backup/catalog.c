@@ -25,7 +25,7 @@ const char *backup_address(const char *root, const struct backup_copy *copy, con
     return out;
 }
 
-/* path: "/JOB/SITE/step-...". It counts only if backup_address gives it back. */
+/* Parses a copy's path, "/JOB/SITE/step-...". It counts only if backup_address gives it back. */
 static bool parse(const char *path, struct backup_copy *c)
 {
     char job[64], phase[8], number[4][20], id[32], again[PATH_MAX];
@@ -59,7 +59,7 @@ void catalog_hash_files(const struct store_files *files, uint8_t out[BACKUP_HASH
     memcpy(out, digest, BACKUP_HASH_BYTES);
 }
 
-/* The length without the last three names, which are those of a copy or of an object. */
+/* Returns the length without the last three names, which are those of a copy or of an object. */
 static size_t root_length(const char *path)
 {
     size_t n = strlen(path);
@@ -89,7 +89,8 @@ void catalog_take_pools(struct backup_catalog *c, const char *address,
     }
 }
 
-/* Copies that lie deeper than `address` allows are those of another address. */
+/* Parses a copy's folder, and sets c->root. Copies that lie deeper than `address` allows are those
+ * of another address. */
 static bool parse_folder(const char *folder, const char *address, struct backup_catalog *c,
                          struct backup_copy *out)
 {

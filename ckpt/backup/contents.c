@@ -22,7 +22,7 @@ const char *contents_tag(const char *name)
     return crypt_has_tag(name, NULL, NULL) ? name + strlen(name) - CRYPT_TAG_BYTES : "";
 }
 
-/* NAME.PLAIN-STORED.age: see crypt_tag. */
+/* Expects the hash in a file's name, NAME.PLAIN-STORED.age: see crypt_tag. */
 bool contents_expect_tag(struct store_file *f)
 {
     char hex[2 * TAG_HASH_BYTES + 1] = "";

@@ -10,8 +10,9 @@ static uint64_t leader(const struct backup_copy *c)
     return c->generation / LEADER_SPAN;
 }
 
-/* Negative: a is newer. Sites that take over know nothing of branches, so leaders come first.
- * The sites of an own loop may go back within a generation, but their sequence only grows. */
+/* Compares the states of two copies. Negative: a is newer. Sites that take over know nothing of
+ * branches, so leaders come first. The sites of an own loop may go back within a generation, but
+ * their sequence only grows. */
 static int state_order(const struct backup_copy *a, const struct backup_copy *b)
 {
     const uint64_t x[] = {leader(a), a->branch, a->generation, a->sequence, a->steps},
@@ -65,7 +66,7 @@ int copy_count_sites(const struct backup_catalog *all, const struct backup_copy 
     return count;
 }
 
-/* A newer state has made its step again, or will. */
+/* Whether a newer state has made this copy's step again, or will. */
 static bool is_void(const struct backup_copy *all, const struct backup_copy *c)
 {
     for (const struct backup_copy *newer = all; newer < c; newer++)
@@ -91,7 +92,8 @@ const struct backup_copy *copy_after_rollback(const struct backup_catalog *all,
     return first;
 }
 
-/* An encrypted twin counts, because its key may be newer than that of this folder. */
+/* Whether a stored copy is a local checkpoint. An encrypted twin counts, because its key may be
+ * newer than that of this folder. */
 static bool is_local(const struct holdings *h, const struct backup_copy *s)
 {
     bool any_key = s->state == BACKUP_VERIFIED && backup_is_encrypted(s);
@@ -116,7 +118,8 @@ bool holdings_lack(const struct holdings *h, const struct backup_copy *l)
     return l->state == BACKUP_VERIFIED && !is_void(h->local, l) && !holdings_copy_of(h, l);
 }
 
-/* It first completes the store's newest state, or a slow store would get only the first site. */
+/* Picks the next upload. It first completes the store's newest state, or a slow store would get
+ * only the first site. */
 uint32_t holdings_next(const struct holdings *h)
 {
     uint32_t newest = 0, next = h->local_count;
@@ -176,7 +179,8 @@ uint64_t landmark_step(uint64_t after, uint64_t last)
     return last >> bit << bit;
 }
 
-/* The newest copy of the site that is furthest behind. One without the whole state has left. */
+/* Returns the newest copy of the other site that is furthest behind. One without the whole state
+ * has left. */
 static const struct backup_copy *slowest_of_others(const struct holdings *h)
 {
     const struct backup_copy *slowest = NULL;
@@ -215,7 +219,8 @@ bool lag_is_overdue(struct lag *l, uint64_t whole_steps, bool lags, uint64_t now
     return lags && now_ms - l->since_ms > MAX(3 * l->before_ms, (uint64_t)LAG_LEAST_MS);
 }
 
-/* A listing shows no progress while one object is sent, or while the last batch is read back. */
+/* Whether to wait for another site's upload. A listing shows no progress while one object is sent,
+ * or while the last batch is read back. */
 bool turn_waits(struct turn *t, struct turn_view v, uint64_t now_ms)
 {
     enum { SLOW_BYTES_PER_MS = 10000, UNSEEN_MAX_MS = 840000 };
@@ -263,7 +268,7 @@ bool backup_is_before(struct backup_point a, struct backup_point b)
     return a.round != b.round ? a.round < b.round : a.steps < b.steps;
 }
 
-/* A damaged copy still shows what the run has abandoned. */
+/* Keeps the copies that the run has not abandoned. A damaged one still shows what it has. */
 uint32_t backup_select_history(struct backup_copy *copy, uint32_t count, const char *job,
                                uint64_t branch, uint64_t generation)
 {

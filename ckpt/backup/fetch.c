@@ -68,7 +68,8 @@ static bool is_on_disk(const struct state *t, const char *site)
     return is;
 }
 
-/* A copy may be older than the run's key. */
+/* Checks a download's key, and encrypts its plain files if the run does. A copy may be older than
+ * the run's key. */
 static int fit_keys(const char *dir, const struct crypt_keys *keys, struct err *err)
 {
     char path[PATH_MAX];
@@ -84,7 +85,7 @@ static int fit_keys(const char *dir, const struct crypt_keys *keys, struct err *
     return rc;
 }
 
-/* What is in its place is damaged, or a step that the run has made again. */
+/* Moves a download into place. What is there is damaged, or a step that the run has made again. */
 static int publish(const char *made, const char *site_dir, const char *final, struct err *err)
 {
     char old[PATH_MAX + 8];
@@ -132,7 +133,7 @@ static int download(const struct state *t, const struct backup_copy *c, const ch
     return rc;
 }
 
-/* A hub may have stored a site's last checkpoint under its own name. */
+/* Whether it is that site's copy. A hub may have stored a site's last one under its own name. */
 static bool is_of_site(const struct job_spec *spec, const struct backup_copy *c, unsigned site)
 {
     return strcmp(c->site, spec->sites[site].name) == 0 ||
@@ -175,7 +176,8 @@ static void tell_of_missing_site(const struct state *t, const char *name)
             t->r->tell(t->r->arg, "store_lacks_site", t->first->steps, text);
 }
 
-/* Each site of an own loop needs its own copy. With lanes, all copies are equal. */
+/* Puts a state at the sites, and returns whether the run has it. Each site of an own loop needs its
+ * own copy. With lanes, all copies are equal. */
 static bool place_all(struct state *t, bool is_held)
 {
     const struct backup_restore *r = t->r;
@@ -193,7 +195,7 @@ static bool place_all(struct state *t, bool is_held)
     return true;
 }
 
-/* PLACED, 0 if that state is damaged or abandoned, or an error. */
+/* Restores one state. Returns PLACED, 0 if that state is damaged or abandoned, or an error. */
 static int restore_state(struct state *t, bool is_held, struct err *err)
 {
     const struct backup_restore *r = t->r;

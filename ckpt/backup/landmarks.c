@@ -37,7 +37,7 @@ struct landmarks {
     struct watched site[SITES_MAX];
 };
 
-/* The folders of a site: the newest step, and the first from `least` on. 0: there is none. */
+/* Returns a site's newest step, and finds the first from `least` on. 0: there is none. */
 static uint64_t find_steps(const char *site_dir, uint64_t least, uint64_t *first)
 {
     uint64_t newest = 0;
@@ -56,7 +56,8 @@ static uint64_t find_steps(const char *site_dir, uint64_t least, uint64_t *first
     return newest;
 }
 
-/* Hard links outlast the site's pruning. The uploader notices if some are missing. */
+/* Keeps a step's files by hard links, which outlast the site's pruning. The uploader notices if
+ * some are missing. */
 static void hold(struct watched *w, uint64_t step)
 {
     char from[PATH_MAX], held[PATH_MAX], to[PATH_MAX + NAME_MAX + 2];
@@ -104,7 +105,7 @@ static void *watch(void *arg)
     return NULL;
 }
 
-/* It fails for a site that is elsewhere, or has no folder yet. */
+/* Makes the folder for the links. It fails for a site that is elsewhere, or has no folder yet. */
 static void open_links(struct watched *w)
 {
     if (*w->dir && w->links.janitor.pid <= 0)

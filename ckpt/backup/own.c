@@ -14,7 +14,8 @@
 #define NOTES_DIR "%s/state/stored"
 enum { PATH_BYTES = PATH_MAX + 64 };
 
-/* copy NULL: the note that this directory has taken over the branch. A `rekey` keeps the name. */
+/* Returns the path of a copy's note. copy NULL: the note that this directory has taken over the
+ * branch. A `rekey` keeps the name. */
 static const char *note_of(const struct sync *s, const struct backup_copy *copy,
                            char out[PATH_BYTES])
 {

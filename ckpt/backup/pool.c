@@ -40,7 +40,7 @@ static int read_lacking(struct backup_catalog *c, struct err *err)
     return rc;
 }
 
-/* The listing of one site or copy does not reach the pool. */
+/* Adds the pool to the listing of one site or copy, which does not reach it. */
 static int list_pool_beside(struct backup_catalog *c, const char *address, struct err *err)
 {
     char pool[PATH_MAX];
@@ -79,7 +79,8 @@ int pool_verify(const char *root, const struct backup_copy *copy, struct err *er
     return rc;
 }
 
-/* given: by object, its new name. Two files of a manifest may have one content. */
+/* Gives a downloaded object the name of its file. given: by object, its new name. Two files of a
+ * manifest may have one content. */
 static int give_name(const struct backup_copy *copy, const char *dir, const struct ckpt_file *f,
                      struct store_file *given, struct err *err)
 {
@@ -120,7 +121,8 @@ bool pool_has_garbage(const struct backup_catalog *c, const char *job)
     return false;
 }
 
-/* A listing takes time, and may miss a list that was written meanwhile. The next one has it. */
+/* Deletes what a second listing shows as garbage too. A listing takes time, and may miss a list
+ * that was written meanwhile. The next one has it. */
 static int delete_confirmed(const struct backup_catalog *first, const char *address,
                             const char *job, struct err *err)
 {

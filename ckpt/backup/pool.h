@@ -17,21 +17,21 @@
 #define POOL_LIST POOL_LIST_PREFIX "1" /* with the version of the layout */
 
 /* ---- pool_names.c ---- */
-/* SHA256-UPLOAD, and for an encrypted local file also -KEY and its tag. `upload` is random, so a
- * name never returns after its deletion. key_id 0: unknown. */
+/* Writes an object's name: SHA256-UPLOAD, and for an encrypted local file also -KEY and its tag.
+ * `upload` is random, so a name never returns after its deletion. key_id 0: unknown. */
 void pool_name(const uint8_t *sha256, uint64_t upload, uint64_t key_id, const char *local,
                char out[STORE_NAME_BYTES]);
 bool pool_begins_as_object(const char *name);
 uint64_t pool_key_id(const char *name);
-/* Returns out. name: of an object, or "". */
+/* Writes the address of an object, or with name "" that of the pool. Returns out. */
 const char *pool_address(const char *root, const struct backup_copy *copy, const char *name,
                          char out[PATH_MAX]);
-/* The part of `objects` whose plain bytes have that hash. */
+/* Returns the part of `objects` whose plain bytes have that hash. */
 struct store_files pool_with_content(const struct store_files *objects, const uint8_t *sha256);
-/* The copy's object with the bytes of a local file, or with its content under that key; or NULL. */
+/* Finds the copy's object with a local file's bytes, or its content under that key; or NULL. */
 const struct store_file *pool_substitute(const struct backup_copy *copy, const uint8_t *sha256,
                                          const char *local, uint64_t key_id);
-/* The entry of copy->pools, or NULL. */
+/* Returns the object's entry in copy->pools, or NULL. */
 struct store_file *pool_listed(const struct backup_copy *copy, const struct store_file *object);
 /* Whether a path of c->pools is of that run, and no list names it or is unreadable. */
 bool pool_is_garbage(const struct backup_catalog *c, const char *job, const char *path);
@@ -44,7 +44,7 @@ bool pool_lines_decode(const char *lines, struct store_files *out);
 /* ---- pool.c ---- */
 /* Completes a catalog after catalog_decode. */
 int pool_read_lists(struct backup_catalog *c, const char *address, struct err *err);
-/* Reads the objects that no other copy of its catalog has verified. */
+/* Verifies a copy's objects. It reads those that no other copy of its catalog has verified. */
 int pool_verify(const char *root, const struct backup_copy *copy, struct err *err);
 /* Adds the objects to a downloaded folder, under the names in its manifest. */
 int pool_fetch(const char *root, const struct backup_copy *copy, const char *dir, struct err *err);

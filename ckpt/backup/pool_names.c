@@ -104,8 +104,8 @@ bool pool_is_garbage(const struct backup_catalog *c, const char *job, const char
 }
 
 /* ---- lists ---- */
-/* "/PATH-OF-THE-LIST FILES LINES\n", with the hashes of the folder's other names and sizes, and of
- * the lines that follow. Returns its length. */
+/* Writes a list's head, and returns its length: "/PATH-OF-THE-LIST FILES LINES\n", with the hashes
+ * of the folder's other names and sizes, and of the lines that follow. */
 static size_t head_of(const struct backup_copy *copy, const char *lines, size_t lines_bytes,
                       char out[HEAD_BYTES])
 {

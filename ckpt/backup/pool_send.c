@@ -31,7 +31,7 @@ static int by_hash(const void *a, const void *b)
                   SHA256_BYTES);
 }
 
-/* The manifest's `files` become contents. All else stays in the copy's own folder. */
+/* Divides a copy: the manifest's `files` become contents, and all else stays in its own folder. */
 static int divide(struct sending *s, struct err *err)
 {
     const struct store_files *all = &s->u->copy->files;
@@ -61,7 +61,8 @@ static int look(struct sending *s, struct err *err)
     return backup_list(backup_run_address(&s->stored, address), &s->catalog, err);
 }
 
-/* An object for it that a copy in that state names, or NULL. The site's own uploads have ended. */
+/* Returns an object for that content that a copy in that state names, or NULL. The site's own
+ * uploads have ended. */
 static const struct store_file *offer(const struct sending *s, const struct content *c,
                                       enum backup_state state)
 {
@@ -98,7 +99,8 @@ static struct turn_view view_of(const struct sending *s)
     return v;
 }
 
-/* A site whose machine is taken away has only seconds for its last upload. */
+/* Whether the upload may wait for its turn. A site whose machine is taken away has only seconds for
+ * its last upload. */
 static bool may_wait(const struct pool_upload *u)
 {
     char end_file[PATH_MAX + 32];
@@ -127,7 +129,7 @@ static const char *path_of(const struct sending *s, const struct content *c, cha
     return out;
 }
 
-/* A file may be older than the run's key. */
+/* Returns the ID of the run's key if it opens the file, or 0. A file may be older than the key. */
 static uint64_t key_id_of(const struct sending *s, const struct content *c)
 {
     char path[PATH_MAX];
@@ -170,7 +172,8 @@ static bool has_lenders(const struct sending *s)
     return true;
 }
 
-/* If a lender still counts after the list is written, whoever prunes it will see the list. */
+/* Writes the list until its lenders hold. If a lender still counts after the list is written,
+ * whoever prunes it will see the list. */
 static int claim(struct sending *s, struct err *err)
 {
     for (unsigned plans = 0; plans < PLANS_MAX; plans++) {
@@ -183,7 +186,7 @@ static int claim(struct sending *s, struct err *err)
 }
 
 /* ---- the new objects ---- */
-/* rclone keeps the names of files, so each gets a link with the name of its object. */
+/* Links each new file under the name of its object, because rclone keeps the names of files. */
 static int link_new(const struct sending *s, const char *links, struct store_files *out,
                     struct err *err)
 {

@@ -19,16 +19,16 @@ void catalog_hash_files(const struct store_files *files, uint8_t out[BACKUP_HASH
 
 /* ---- core.c: decisions, without I/O. All lists are sorted by copy_order. ---- */
 int copy_order(const void *a, const void *b);
-/* The same point of the training, maybe at different sites. */
+/* Whether both are of the same point of the training, maybe at different sites. */
 bool copy_same_state(const struct backup_copy *a, const struct backup_copy *b);
-/* The same checkpoint, maybe with different encryption. */
+/* Whether both are the same checkpoint, maybe with different encryption. */
 bool copy_is_twin(const struct backup_copy *a, const struct backup_copy *b);
 bool copy_is_equal(const struct backup_copy *a, const struct backup_copy *b);
-/* The copy with the fewest steps that the run saved after it had left the line of `c`. NULL: it has
- * not left that line, or has continued from `c`. */
+/* Returns the copy with the fewest steps that the run saved after it had left the line of `c`.
+ * NULL: it has not left that line, or has continued from `c`. */
 const struct backup_copy *copy_after_rollback(const struct backup_catalog *all,
                                               const struct backup_copy *c);
-/* How many different sites have a verified copy of the state of `c`. */
+/* Counts the different sites that have a verified copy of the state of `c`. */
 int copy_count_sites(const struct backup_catalog *all, const struct backup_copy *c);
 struct holdings { /* of one branch */
     const struct backup_copy *local, *stored;
@@ -36,24 +36,25 @@ struct holdings { /* of one branch */
     const char *site; /* with a hub: the only site whose copies this writer deletes; else NULL */
     const struct backup_copy *whole; /* with a hub: as in struct survey */
 };
-/* The verified copy of a local checkpoint, or NULL. */
+/* Returns the verified copy of a local checkpoint, or NULL. */
 const struct backup_copy *holdings_copy_of(const struct holdings *h, const struct backup_copy *l);
 bool holdings_lack(const struct holdings *h, const struct backup_copy *l);
-/* The local checkpoint to upload now; local_count: none. */
+/* Returns the index of the local checkpoint to upload now; local_count: none. */
 uint32_t holdings_next(const struct holdings *h);
-/* The sites of an own loop have different checkpoints of one state, and a resume needs all. */
+/* Whether the store has all local checkpoints of that state. The sites of an own loop have
+ * different checkpoints of one state, and a resume needs all. */
 bool holdings_are_whole(const struct holdings *h, const struct backup_copy *s);
 bool holdings_may_delete(const struct holdings *h, const struct backup_copy *s);
-/* The number in (after, last] that the highest power of two divides. after < last. */
+/* Returns the number in (after, last] that the highest power of two divides. after < last. */
 uint64_t landmark_step(uint64_t after, uint64_t last);
-/* With a hub: the own copy that a slower site will complete. NULL: there is none. */
+/* Returns the own copy that a slower site of a hub will complete. NULL: there is none. */
 const struct backup_copy *holdings_awaited(const struct holdings *h);
 /* How long a hub has seen uploads of some sites, but no newer step with all. Zeroed at first. */
 struct lag {
     uint64_t whole_steps, since_ms, before_ms; /* before_ms: the length of the lag before */
 };
 #define LAG_LEAST_MS 300000
-/* After each listing. Whether a site is stuck, and not only slower than the others. */
+/* Whether a site is stuck, and not only slower than the others. Call it after each listing. */
 bool lag_is_overdue(struct lag *l, uint64_t whole_steps, bool lags, uint64_t now_ms);
 /* The sites of a hub have the same contents, so one uploads them while the others wait. */
 struct turn_view {
@@ -67,21 +68,22 @@ struct turn { /* zeroed at first */
     uint64_t began_ms, progress_ms, least_absent_bytes;
 };
 enum { TURN_MS = 10000, TURN_STUCK_MS = 60000, TURN_LEAST_BYTES = 256 << 10 };
-/* After each listing. Whether the site should still leave its contents to another. */
+/* Whether the site should still leave its contents to another. Call it after each listing. */
 bool turn_waits(struct turn *t, struct turn_view v, uint64_t now_ms);
 
 /* ---- landmarks.c: a thread that holds on to one new checkpoint of each site ---- */
 struct landmarks;
-/* NULL: it could not start. */
+/* Starts a thread that holds each site's landmark checkpoint. NULL: it could not start. */
 struct landmarks *landmarks_start(const char *run_dir, const struct job_spec *spec);
-/* Those since the last call, as a bit for each site. Their folders last until the next call. */
+/* Takes the landmarks since the last call, and returns a bit for each site that has one. Their
+ * folders last until the next call. */
 unsigned landmarks_take(struct landmarks *l, char dir[SITES_MAX][PATH_MAX]);
 void landmarks_stop(struct landmarks *l);
 
 /* ---- contents.c ---- */
 const char *contents_tag(const char *name);     /* as crypt_tag writes it; of a plain file, "" */
 bool contents_expect_tag(struct store_file *f); /* takes the hash from the tag */
-/* The file, encrypted or plain, or NULL. */
+/* Finds a manifest's file, encrypted or plain. NULL: it is missing. */
 struct store_file *contents_find(const struct store_files *files, const struct ckpt_file *want);
 /* Gives each file of the checkpoint the hash that it must have, and drops other files. */
 int contents_expect(const struct ckpt_manifest *m, struct backup_copy *copy, struct err *err);
@@ -93,13 +95,13 @@ struct shelf {
     uint32_t count;
     struct err damage; /* of the newest, if it is left out */
 };
-/* Changes when a checkpoint comes or goes. It reads no file. */
+/* Returns a number that changes when a checkpoint comes or goes. It reads no file. */
 uint64_t shelf_fingerprint(const char *run_dir);
-/* run: has the job and the branch. */
+/* Lists the published checkpoints of a run directory. run: has the job and the branch. */
 int shelf_read(const char *run_dir, const struct backup_copy *run, struct shelf *out,
                struct err *err);
 void shelf_fini(struct shelf *s);
-/* One checkpoint. c: has the job, the branch and the site; it then owns its files. */
+/* Describes one checkpoint in `c`, which has the job, branch and site, and then owns its files. */
 int shelf_describe(const char *dir, struct backup_copy *c, struct err *err);
 
 /* ---- request.c, request_text.c ---- */
@@ -166,14 +168,15 @@ struct sync {
     struct site_counts site_counts;
     const struct job_spec *lockstep; /* its sites need copies of the same step; else NULL */
 };
-/* Until the store has all local checkpoints, or the first error. */
+/* Uploads until the store has all local checkpoints, or until the first error. */
 int sync_store(struct sync *s, struct err *err);
 
 /* ---- own.c ---- */
-/* Before the upload. False: there is no room for the note, so the copy will never be deleted. */
+/* Notes a copy as this directory's, before its upload. Before the upload. False: there is no room
+ * for the note, so the copy will never be deleted. */
 bool own_note(const struct sync *s, const struct backup_copy *copy);
 void own_forget(const struct sync *s, const struct backup_copy *copy);
-/* Sets is_foreign. A directory's first look at a branch takes over all that is there. */
+/* Sets is_foreign of each copy. A directory's first look at a branch takes over all of it. */
 void own_find_foreign(const struct sync *s, struct backup_catalog *c);
 
 #endif

@@ -29,7 +29,7 @@ static int file_opens(const char *address, const struct crypt_keys *keys, struct
     return rc == 0 || rc == ERR_DENIED ? rc == 0 : rc;
 }
 
-/* Each file, because a checkpoint has two keys after an interrupted `rekey`. */
+/* Tries each file, because a checkpoint has two keys after an interrupted `rekey`. */
 int backup_opens(const char *root, const struct backup_copy *copy, const struct crypt_keys *keys,
                  struct err *err)
 {
@@ -49,7 +49,7 @@ int backup_opens(const char *root, const struct backup_copy *copy, const struct 
     return rc;
 }
 
-/* From an interrupted attempt. Another site would prune its own twin. */
+/* Returns this site's twin from an interrupted attempt, or NULL. Another would prune its own. */
 static const struct backup_copy *finished_twin(const struct backup_catalog *c,
                                                const struct backup_copy *old,
                                                const struct crypt_keys *keys)
@@ -84,7 +84,8 @@ static int send_twin(const char *root, const struct backup_copy *old, const stru
     return rc;
 }
 
-/* A joined site that still uploads may have pruned the twin before it had its mark. */
+/* Checks that the store lists the twin as verified. A joined site that still uploads may have
+ * pruned the twin before it had its mark. */
 static int check_listed(const char *root, const struct backup_copy *twin, struct err *err)
 {
     char address[PATH_MAX];
@@ -95,7 +96,7 @@ static int check_listed(const char *root, const struct backup_copy *twin, struct
     return listed ? 0 : err_set(err, ERR_TEMPORARY, "the store does not list the new copy");
 }
 
-/* The run of a later restore or takeover must keep the key of its backups. */
+/* Refuses the copy of a later restore or takeover, whose run must keep the key of its backups. */
 static int check_writer(const char *run_dir, const struct backup_copy *copy, struct err *err)
 {
     struct takeover hub;

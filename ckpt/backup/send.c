@@ -17,7 +17,7 @@ int send_mark(const char *root, const struct backup_copy *copy, const char *mark
     return store_touch(backup_address(root, copy, mark, address), err);
 }
 
-/* Hard links keep the files while the site prunes their folder. False: there are none here. */
+/* Makes hard links that keep the files while the site prunes their folder. False: it has none. */
 static bool pin(const char *dir, const struct store_files *files, struct backup_temporary *t)
 {
     char from[2 * PATH_MAX], to[2 * PATH_MAX];
@@ -45,7 +45,7 @@ static void *read_back(void *arg)
     return NULL;
 }
 
-/* A link carries both directions at once, so it reads one batch while it sends the next. */
+/* Sends a batch while it reads the one before back: a link carries both directions at once. */
 static int send_while_reading(const char *dir, const struct store_files *batch, struct reading *r,
                               struct err *err)
 {
@@ -61,7 +61,7 @@ static int send_while_reading(const char *dir, const struct store_files *batch, 
     return rc < 0 ? rc : r->err.code;
 }
 
-/* The manifest last, and before it the largest. */
+/* Orders files for an upload: the manifest last, and before it the largest. */
 static int sending_order(const void *a, const void *b)
 {
     const struct store_file *x = a, *y = b;

@@ -29,7 +29,7 @@ uint64_t backup_branch(const char *run_dir)
     return branch;
 }
 
-/* The time, because the stores may be out of reach now. */
+/* Numbers the branch by the time, because the stores may be out of reach now. */
 int backup_begin_branch(const char *run_dir, struct err *err)
 {
     char path[PATH_MAX + 32], text[32];

@@ -5,7 +5,7 @@
 #include "ckpt/backup/private.h"
 #include "lib/base/base.h"
 
-/* Returns the number, or an error. */
+/* Returns the number of sites that a copy's manifest names, or an error. */
 static int sites_needed(struct site_counts *known, const char *root, const struct backup_copy *copy,
                         struct err *err)
 {

@@ -71,7 +71,7 @@ int backup_load_spec(const struct ckpt_manifest *m, struct job *out, struct err 
     return 0;
 }
 
-/* 1, 0 or an error. */
+/* Returns 1 if that run's spec has this name, 0 if not, or an error. */
 static int has_name(const struct backup_stores *s, const struct backup_copy *first,
                     const char *name, struct err *err)
 {

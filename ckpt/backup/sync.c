@@ -26,7 +26,8 @@ static uint64_t key_of(const struct shelf *shelf, uint32_t i)
     return xxh64_of(shelf->dir[i], strlen(shelf->dir[i]), ckpt_written_ns(shelf->dir[i]));
 }
 
-/* A deleted ckpt/ is no fault of the store, and the next checkpoint creates it again. */
+/* Whether a run that trains lacks ckpt/. That is no fault of the store, and the next checkpoint
+ * creates it again. */
 static bool awaits_folder(const struct sync *s)
 {
     char path[PATH_MAX + 8];
@@ -82,7 +83,8 @@ static int reread_copy(struct sync *s, struct backup_copy *copy, struct err *err
     return send_mark(s->root, copy, MARK_DAMAGED, err);
 }
 
-/* Any other copy may have the damaged object too, and would lend it to the next. */
+/* Verifies all pooled copies again if one is damaged. Any other copy may have the damaged object
+ * too, and would lend it to the next. */
 static int reread_lenders(struct pass *p, struct err *err)
 {
     struct backup_copy *const all = p->catalog.copy;
@@ -95,7 +97,7 @@ static int reread_lenders(struct pass *p, struct err *err)
     return 0;
 }
 
-/* Copies that an earlier process has verified may have changed since. */
+/* Verifies again what an earlier process has verified, because it may have changed since. */
 static int reread(struct pass *p, struct err *err)
 {
     struct sync *s = p->s;
@@ -143,7 +145,7 @@ static void find_newest(const struct pass *p)
     s->tell(s, NULL, 0, NULL);
 }
 
-/* A copy loses its mark first, so that it never counts with files missing. */
+/* Deletes a copy. It loses its mark first, so that it never counts with files missing. */
 static int discard(const struct sync *s, struct backup_copy *copy, struct err *err)
 {
     char address[PATH_MAX];
@@ -183,7 +185,7 @@ static int prune(struct pass *p, struct err *err)
     return sweeps ? backup_sweep(address, p->s->run.job, err) : 0;
 }
 
-/* whole: every byte; else only model.h5, whose hash no manifest has. */
+/* Checks a local checkpoint. whole: every byte; else only model.h5, whose hash no manifest has. */
 static int check_local(const char *dir, bool whole, struct err *err)
 {
     struct ckpt_manifest m;
@@ -220,7 +222,7 @@ static int send_checkpoint(struct pass *p, const char *dir, const struct backup_
     return AGAIN;
 }
 
-/* 0: it is of no use. The usual upload names any damage. */
+/* Uploads one landmark. 0: it is of no use. The usual upload names any damage. */
 static int upload_landmark(struct pass *p, const char *dir, const char *site, struct err *err)
 {
     struct err why = ERR_INIT;
@@ -239,7 +241,8 @@ static int upload_landmark(struct pass *p, const char *dir, const char *site, st
     return rc == ERR_CORRUPT ? 0 : rc;
 }
 
-/* When the run has ended, all sites have the same newest checkpoint, and that comes first. */
+/* Uploads the held landmarks until the run has ended. Then all sites have the same newest
+ * checkpoint, and that comes first. */
 static int upload_landmarks(struct pass *p, struct err *err)
 {
     char dir[SITES_MAX][PATH_MAX], end_file[PATH_MAX + 32];
@@ -294,7 +297,7 @@ static int check_sent(struct pass *p, struct err *err)
     return listed ? 0 : err_set(err, ERR_TEMPORARY, "%s does not list the new copy", p->s->root);
 }
 
-/* The newest checkpoint may have a copy from before or after a `rekey`. */
+/* Checks that a key opens the newest checkpoint's copy, made before or after a `rekey`. */
 static int check_key(const struct pass *p, struct err *err)
 {
     char address[PATH_MAX];

@@ -47,7 +47,8 @@ static void tell(struct sync *s, const char *kind, uint64_t steps, const char *t
         (void)fclose(events);
 }
 
-/* The folder of a joined machine has the checkpoints of one site. That of a hub has all folders. */
+/* Finds the site whose checkpoints it uploads. The folder of a joined machine has the checkpoints
+ * of one site. That of a hub has all folders. */
 static void find_site(struct uploader *u, const char *run_dir, const struct job_spec *spec)
 {
     char path[PATH_MAX + 80];
@@ -88,7 +89,7 @@ static int prepare(struct uploader *u, const char *run_dir, const struct job_spe
     return 0;
 }
 
-/* One event per outage. */
+/* Syncs the store once, and reports the result. An outage gets only one event. */
 static int attempt(struct uploader *u, struct err *err)
 {
     bool failed_before = *u->status.error;
@@ -108,7 +109,8 @@ static int attempt(struct uploader *u, struct err *err)
     return rc;
 }
 
-/* Kept copies and those of earlier branches outlast the start of encryption. */
+/* Warns of an encrypted run's plain copies. Kept copies and those of earlier branches outlast the
+ * start of encryption. */
 static void warn_of_plain_copies(const struct sync *s)
 {
     char address[PATH_MAX];
@@ -145,7 +147,7 @@ int backup_upload(const char *run_dir, const struct job_spec *spec, const char *
     return u.status.has_copy ? 0 : err_set(err, ERR_NOT_FOUND, "%s has no checkpoint", run_dir);
 }
 
-/* The sites of a hub are uploading their last checkpoints too. */
+/* Makes the last sync, and waits for the sites of a hub, which upload their last ones too. */
 static int last_attempt(struct uploader *u, struct err *err)
 {
     struct sync *s = &u->sync;

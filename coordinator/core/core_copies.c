@@ -32,7 +32,8 @@ static struct decided *find(struct core *c, uint64_t step, uint32_t generation)
     return NULL;
 }
 
-/* Earlier starts had other specs, and so other manifests. Each began a generation. */
+/* Whether it was decided in this generation. Earlier starts had other specs, and so other
+ * manifests. Each began a generation. */
 static bool is_current(const struct core *c, const struct decided *d)
 {
     return d->entry.part_count > 0 && d->entry.generation == c->view.generation;
@@ -108,9 +109,10 @@ static bool site_answers(const struct core *c, uint64_t site_mask)
     return false;
 }
 
-/* The newest that a permanent site which answers has; when none answers, the newest. Only a site's
- * newest one is sure to be there. The log does not say who has the one that a start began with, so
- * that may be gone once there is another; the weights of --from stay. */
+/* Returns the checkpoint for a rollback: the newest that a permanent site which answers has; when
+ * none answers, the newest. Only a site's newest one is sure to be there. The log does not say who
+ * has the one that a start began with, so that may be gone once there is another; the weights of
+ * --from stay. */
 const struct checkpoint_entry *ckpt_for_rollback(const struct core *c)
 {
     for (unsigned back = 1; back <= c->saves.decided_count && back <= ROLLBACK_DEPTH; back++) {
@@ -143,7 +145,7 @@ static bool has_answered(const struct decided *d, unsigned site)
     return (d->published | d->refused) >> site & 1;
 }
 
-/* NULL: the site has none of those that are remembered. */
+/* Returns the site's newest checkpoint. NULL: it has none of those that are remembered. */
 static const struct decided *newest_at(const struct core *c, unsigned site)
 {
     for (unsigned i = c->saves.decided_count; i-- > 0;)
@@ -169,7 +171,8 @@ void ckpt_agent_joined(struct core *c, struct core_out *out, unsigned site)
 }
 
 /* ---- copies that come after the decision ---- */
-/* The site deletes older checkpoints for this one, so the next coordinator must know of it. */
+/* Logs that the site has this checkpoint. It deletes older ones for it, so the next coordinator
+ * must know. */
 static void add_holder(struct core *c, struct core_out *out, struct decided *d, unsigned site)
 {
     d->entry.site_mask |= 1ULL << site;
@@ -180,7 +183,8 @@ static void add_holder(struct core *c, struct core_out *out, struct decided *d, 
                     true);
 }
 
-/* It has copied this one or a newer one from another site's folder, and prunes its own. */
+/* Whether the site has published this one or a newer one. It has then copied that from another
+ * site's folder, and prunes its own. */
 static bool has_published_since(const struct core *c, const struct decided *d, unsigned site)
 {
     for (; d < c->saves.decided + c->saves.decided_count; d++)
@@ -226,8 +230,9 @@ static bool copy_may_come(const struct core *c, const struct decided *d)
     return false;
 }
 
-/* Once for each checkpoint: has it the copies that the spec asks for? While the run trains, a copy
- * is overdue some time after the decision. The last one has time as long as a disk gets on. */
+/* Warns, once for each checkpoint, if it has fewer copies than the spec asks for. While the run
+ * trains, a copy is overdue some time after the decision. The last one has time as long as a disk
+ * gets on. */
 static void count_copies(struct core *c, struct core_out *out, struct decided *d)
 {
     bool last = d->entry.step == c->plan.rounds,
@@ -305,8 +310,8 @@ static void take_refusal(struct core *c, struct core_out *out, struct decided *d
                      step_of(c, m->step), m->text);
 }
 
-/* The site has copied another's folder. It deletes its older checkpoints when it is asked as one
- * that has this one, or a newer one. */
+/* Records that the site has copied another's folder. It deletes its older checkpoints when it is
+ * asked as one that has this one, or a newer one. */
 static void take_copied(struct core *c, struct core_out *out, struct decided *d, unsigned site)
 {
     add_holder(c, out, d, site);
@@ -333,7 +338,7 @@ void ckpt_published(struct core *c, struct core_out *out, const struct msg_publi
         settle_copies(c, out, d);
 }
 
-/* The run waits for it, some sites have refused it, and the others that have it are gone. */
+/* Whether the run waits for it, some sites have refused it, and the other holders are gone. */
 static bool is_hopeless(const struct core *c, const struct decided *d)
 {
     uint64_t holders = permanent(c, d->entry.site_mask);

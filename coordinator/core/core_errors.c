@@ -41,8 +41,9 @@ bool errors_waited(const struct core *c)
 }
 
 /* ---- another try ---- */
-/* ERR_TEMPORARY is tried again once after each progress. ERR_ABORTED may as well be a check of the
- * script that a restart resets, so a site gets only one try for those. */
+/* Whether a site may start again after an error. ERR_TEMPORARY is tried again once after each
+ * progress. ERR_ABORTED may as well be a check of the script that a restart resets, so a site gets
+ * only one try for those. */
 static bool gets_another_try(const struct core *c, unsigned site, int code)
 {
     bool repeats = c->deaths.erred >> site & 1 && c->gang[site].relaunches > 0;
@@ -67,8 +68,8 @@ static bool goes_on_without(const struct core *c, unsigned site)
            !own_closed(c) && own_can_spare(c, site) && !own_holds_source(c, site) && RULE_OWNFAULTY;
 }
 
-/* Nobody waits for it. A permanent site keeps its agent and its servers, and a resume starts its
- * ranks again. */
+/* Takes a faulty site out of the run. Nobody waits for it. A permanent site keeps its agent and its
+ * servers, and a resume starts its ranks again. */
 static void dismiss(struct core *c, struct core_out *out, unsigned site, const char *text)
 {
     static const char why[] = "it is faulty";

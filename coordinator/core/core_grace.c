@@ -59,8 +59,9 @@ static struct quorum quorum_of(const struct core *c, uint64_t round)
     return q;
 }
 
-/* Also without a quorum. The next record would say so too, but the site that has the state may be
- * away, and must not be given up for this one. If nobody trains, those who meet may have seals. */
+/* Records that a site lacks the state, also without a quorum. The next record would say so too, but
+ * the site that has the state may be away, and must not be given up for this one. If nobody trains,
+ * those who meet may have seals. */
 static void asks_for_state(struct core *c, unsigned site)
 {
     const struct line *l = &c->line[0];
@@ -108,7 +109,8 @@ void grace_committed(struct core *c, uint64_t round)
     }
 }
 
-/* A site that doubts its own round reports no merge. It must not get a sound site left out. */
+/* Whether a quorum of sound sites has waited that long. A site that doubts its own round reports no
+ * merge. It must not get a sound site left out. */
 static bool sound_quorum_has_waited(const struct core *c, uint64_t wait_ms)
 {
     unsigned sites = 0;
@@ -142,7 +144,8 @@ static bool is_late(const struct core *c, unsigned site, const struct quorum *q)
            !has_given(c, site, core_round(c)) && sound_quorum_has_waited(c, q->grace_ms + usual_ms);
 }
 
-/* A late script may be writing a file of its own, so it runs on until its next exchange. */
+/* Takes a late site's lane. A late script may be writing a file of its own, so it runs on until its
+ * next exchange. */
 static void leave_out(struct core *c, struct core_out *out, unsigned site, const char *why)
 {
     struct grace_site *g = &c->own.grace.site[site];

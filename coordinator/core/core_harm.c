@@ -5,7 +5,8 @@
 #include "lib/base/base.h"
 #include "coordinator/core/core_private.h"
 
-/* Also a copy that is still on its way to other sites has no step of a site that enters now. */
+/* Returns the newest step that is committed or saved. Also a copy that is still on its way to other
+ * sites has no step of a site that enters now. */
 static uint64_t newest_step(const struct own *own)
 {
     return MAX(own->step, own->copies_count ? own->copies[own->copies_count - 1].step : 0);
@@ -36,9 +37,9 @@ void harm_tick(struct core *c)
     }
 }
 
-/* The ranks of an unchanged program compare all sites, so the sender need not be the one that
- * differs, and they restart from a save. The other sites of an own loop keep their weights, which
- * must have no step of the site. */
+/* Returns the sites that may have caused a notice. The ranks of an unchanged program compare all
+ * sites, so the sender need not be the one that differs, and they restart from a save. The other
+ * sites of an own loop keep their weights, which must have no step of the site. */
 static uint8_t suspects_of(const struct core *c, unsigned sender, enum notice_effect effect)
 {
     if (c->config.mode == MODE_TORCHRUN)
@@ -51,7 +52,7 @@ static uint8_t suspects_of(const struct core *c, unsigned sender, enum notice_ef
     return sites;
 }
 
-/* Returns no site if none would be left that has trained. */
+/* Returns the entering sites to blame for a notice; none if no site that has trained would stay. */
 static uint8_t to_blame(const struct core *c, unsigned sender, enum notice_effect effect)
 {
     uint8_t present = 0;

@@ -70,15 +70,16 @@ static void forget(struct core *c, struct core_out *out, unsigned site, uint64_t
     own_log(c, out, &e);
 }
 
-/* The run has gone back from that step, and only sites that were given up offer it. */
+/* Whether the run has gone back from that step, and only sites that were given up offer it. */
 static bool is_given_up_state(const struct core *c, uint64_t step)
 {
     return !(view_working_lanes(&c->view) & ~c->config.returns.given_up) &&
            step > hub_sealed_step(c) && RULE(HUBGIVEN);
 }
 
-/* Those who meet would begin with an older state. Theirs would then count, and replace the later
- * one when its site is back. A site that is there says itself what it still has. */
+/* Returns the sites without which those who meet would begin with an older state. Theirs would then
+ * count, and replace the later one when its site is back. A site that is there says itself what it
+ * still has. */
 uint8_t hub_awaited(const struct core *c)
 {
     const struct shard_report *r = has_hub(c) ? rounds_open_report(c, 0) : NULL;
@@ -105,7 +106,8 @@ static bool answers(const struct core *c, unsigned site)
     return c->agent[site].joined && !c->agent[site].sent_away;
 }
 
-/* The first site's counts, as in a run without a hub: it has the buffers of the first rank. */
+/* Picks the site from which the hub fetches the last checkpoint. The first site's counts, as in a
+ * run without a hub: it has the buffers of the first rank. */
 bool core_hub_source(const struct core *c, struct msg_saved *out)
 {
     uint8_t sites = core_over(c) ? 0 : hub_needs(c);
@@ -174,7 +176,8 @@ bool core_site_is_alone(const struct core *c, unsigned site)
     return is_only_holder(c, site) && hub_sealed_step(c) > 0;
 }
 
-/* After a kill, only the first step of the resume shows which seal the drained site must save. */
+/* Whether a drained site must meet the others before it saves. After a kill, only the first step of
+ * the resume shows which seal it must save. */
 static bool meets_first(const struct core *c, unsigned site)
 {
     return c->own.unsaved && is_only_holder(c, site) && answers(c, site) && !hub_awaited(c) &&
@@ -186,7 +189,7 @@ static bool must_stay(const struct core *c, unsigned site)
     return own_closed(c) ? own_awaits(c, site) : meets_first(c, site);
 }
 
-/* Sites that are not there, and without whose checkpoints the run cannot go on. */
+/* Returns the sites that are not there, and without whose checkpoints the run cannot go on. */
 static uint8_t missing(const struct core *c)
 {
     uint8_t sites = hub_awaited(c) | hub_needs(c);
@@ -239,7 +242,7 @@ static void let_go(struct core *c, struct core_out *out, bool all)
         }
 }
 
-/* A rollback has ended the save that a drained site was waiting for, or none could begin. */
+/* Asks anew for the save that a drained site awaits, if a rollback ended it or none began. */
 static void save_again(struct core *c, struct core_out *out)
 {
     for (unsigned i = 0; i < c->next.site_count && !own_closed(c) && RULE_HUBAGAIN; i++)
@@ -247,7 +250,7 @@ static void save_again(struct core *c, struct core_out *out)
             own_keep(c, out, STOP_DRAINED, 0, "");
 }
 
-/* A rank saves only once on request, so all begin anew. */
+/* Goes on after a drain's save. A rank saves only once on request, so all begin anew. */
 void hub_go_on(struct core *c, struct core_out *out)
 {
     let_go(c, out, true);

@@ -17,7 +17,7 @@ uint64_t core_step(const struct core *c)
 }
 
 /* ---- the log ---- */
-/* Only the log of a hub says which site has which checkpoint. */
+/* Resets the state for a start. Only the log of a hub says which site has which checkpoint. */
 static void own_begin(struct core *c, const struct own_entry *e)
 {
     struct own next = {.step = e->step, .reached = e->step, .with_state = e->sites};
@@ -76,7 +76,8 @@ void own_first(struct core *c, struct core_out *out)
     own_log(c, out, &began);
 }
 
-/* The sums are gone, the last one too: the sites meet, and end their loops once more. */
+/* Begins a generation. The sums are gone, the last one too: the sites meet, and end their loops
+ * once more. */
 void own_generation(struct core *c)
 {
     struct own *own = &c->own;
@@ -125,10 +126,10 @@ void own_record(const struct core *c, const struct line *l, struct record *r)
         r->cover[i] = report->cover[i];
 }
 
-/* The loss is of the step that the record seals, the sum of the step after it. A single site
- * exchanges no gradients, so there only the loss can tell.
- * Several steps in one seal count only if all were bad. Their loss is NaN then, and infinite if
- * some were finite (loop/sync/counts/metrics.py). */
+/* Counts the steps in a row that were not finite. The loss is of the step that the record seals,
+ * the sum of the step after it. A single site exchanges no gradients, so there only the loss can
+ * tell. Several steps in one seal count only if all were bad. Their loss is NaN then, and infinite
+ * if some were finite (loop/sync/counts/metrics.py). */
 static uint32_t bad_steps_before(const struct own *own, const struct record *r)
 {
     if (r->totals.own.step <= own->step)

@@ -94,7 +94,7 @@ struct core;
 struct line;
 
 /* core_own.c */
-/* No round will be committed any more. */
+/* Whether no round will be committed any more. */
 bool own_closed(const struct core *c);
 void own_first(struct core *c, struct core_out *out); /* a fresh start, after its plan is logged */
 void own_replay(struct core *c, const struct own_entry *e);
@@ -102,7 +102,7 @@ void own_log(struct core *c, struct core_out *out, const struct own_entry *e); /
 void own_generation(struct core *c);                                           /* one begins */
 bool own_cover_is_whole(const struct core *c, const struct name *cover, uint16_t count);
 void own_record(const struct core *c, const struct line *l, struct record *r);
-/* false: the job has ended */
+/* Ends the job after too many steps in a row that were not finite, and then returns false. */
 bool own_record_is_sound(struct core *c, const struct line *l, struct core_out *out,
                          const struct record *r);
 void own_committed(struct core *c, const struct record *r); /* also in a replay */
@@ -111,21 +111,22 @@ void own_committed(struct core *c, const struct record *r); /* also in a replay 
 bool own_has_lane(const struct core *c, unsigned site);
 bool own_is_there(const struct core *c, unsigned site); /* all its ranks have a link that works */
 bool own_can_spare(const struct core *c, unsigned site);
-/* Neither a finite wait nor a quorum lets the others train without it. */
+/* Whether neither a finite wait nor a quorum lets the others train without the site. */
 bool own_cannot_do_without(const struct core *c, unsigned site);
-/* It has joined, and the permanent sites are still catching up with it. */
+/* Whether the site has joined, and the permanent sites are still catching up with it. */
 bool own_needs_guest(const struct core *c, unsigned site);
-/* It is the last site with a lane that may read a source for which the run waits. */
+/* Whether it is the last site with a lane that may read a source for which the run waits. */
 bool own_holds_source(const struct core *c, unsigned site);
-/* It was in the last step of an earlier start, is not back, and may have taken the run over. */
+/* Whether the site was in the last step of an earlier start, is not back, and may have taken the
+ * run over. */
 bool own_must_return(const struct core *c, unsigned site);
 void own_note_sites(struct core *c, const struct record *r);
 uint64_t own_wait_ms(const struct core *c, unsigned site);
 void own_first_view(struct core *c);
-/* A visiting site's processes are gone. True: it has a lane, and keeps it for the wait. */
+/* Handles the end of a visiting site's processes. True: it keeps its lane for the wait. */
 bool own_site_gone(struct core *c, struct core_out *out, unsigned site);
 void own_lane_lost(struct core *c, struct core_out *out, unsigned site, const char *why);
-/* All permanent sites with servers are away: a further rollback would find nobody either. */
+/* Whether all permanent sites with servers are away: a further rollback would find nobody. */
 bool own_awaits_servers(const struct core *c);
 void own_wait(struct core *c, struct core_out *out); /* every tick */
 
@@ -137,7 +138,7 @@ void grace_heard(struct core *c, struct core_out *out, struct process_id who,
                  const struct msg_progress *m);
 void grace_committed(struct core *c, uint64_t round);
 void grace_tick(struct core *c, struct core_out *out);
-/* core_silence.c: the others lose no step without its lane and its replicas. */
+/* Whether the others lose no step without its lane and its replicas (core_silence.c). */
 bool silence_can_spare(const struct core *c, unsigned site);
 
 /* core_own_end.c */
@@ -147,10 +148,10 @@ void own_restarted(struct core *c); /* this coordinator continues a start */
 void own_saved(struct core *c, struct core_out *out, unsigned site, const struct msg_saved *m);
 void own_rank_joined(struct core *c, struct core_out *out, struct process_id who);
 bool own_awaits(const struct core *c, unsigned site); /* closed, and its SAVED is missing */
-/* No permanent site can save the last step. In a new generation, they make it again. */
+/* Whether no permanent site can save the last step. In a new generation, they make it again. */
 bool own_lost_last(const struct core *c);
 bool own_needs_servers(const struct core *c);
-/* True: the sites save first, and own_end_progress ends the run. */
+/* Asks the sites to save the committed step. True: they do, and own_end_progress ends the run. */
 bool own_keep(struct core *c, struct core_out *out, enum stop_why why, int code, const char *text);
 void own_end_progress(struct core *c, struct core_out *out);
 uint64_t own_export_step(const struct core *c);
@@ -159,7 +160,7 @@ uint64_t own_export_step(const struct core *c);
 bool torchrun_is_running(const struct core *c);             /* no site can enter now */
 void torchrun_settle(struct core *c, struct core_out *out); /* before a new view */
 void torchrun_death(struct core *c, struct core_out *out, unsigned site, const char *why);
-/* Instead of an error that would end the run. True: it has sent such sites away. */
+/* Sends added sites away instead of ending the run for an error. True: there were such sites. */
 bool torchrun_blames_added(struct core *c, struct core_out *out, const char *why);
 void torchrun_tick(struct core *c, struct core_out *out);
 bool torchrun_can_enter(const struct core *c, unsigned site);
@@ -167,16 +168,16 @@ uint8_t torchrun_whole_world(const struct core *c); /* its sites; 0: none runs, 
 
 /* core_torchrun_pauses.c */
 void pauses_tick(struct core *c); /* before any deadline is judged */
-/* Nothing is heard of the site, or it has only just returned. */
+/* Whether a pause excuses the site: nothing is heard of it, or it has only just returned. */
 bool pauses_excuse(const struct core *c, unsigned site);
 bool pauses_excuse_any(const struct core *c); /* then no site can make a step */
 
 /* core_torchrun_end.c */
 void torchrun_rank_joined(struct core *c, struct core_out *out, struct process_id who);
 bool torchrun_drains(struct core *c, unsigned site); /* true: it leaves after the program's save */
-/* False: nobody waits for a save. */
+/* Stops waiting for the program's save. False: nobody waits for a save. */
 bool torchrun_abandon_save(struct core *c, struct core_out *out, const char *why);
-/* After every event. True: the program runs, so a stop must wait. */
+/* Follows the program's ending, after every event. True: it runs, so a stop must wait. */
 bool torchrun_saves(struct core *c, struct core_out *out);
 
 #endif

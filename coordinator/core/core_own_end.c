@@ -38,7 +38,7 @@ static int newest_durable(const struct own *own)
     return i;
 }
 
-/* The oldest gives way, unless it is the newest durable one, or a hub needs it. */
+/* Picks the checkpoint to forget: the oldest, unless it is the newest durable or a hub needs it. */
 static size_t giving_way(const struct core *c)
 {
     for (int i = 0; i < OWN_CHECKPOINTS; i++)
@@ -96,7 +96,8 @@ void own_copy(struct core *c, const struct own_entry *e)
         own->answered |= e->sites;
 }
 
-/* The last checkpoint replaces an earlier one of its step, whose weights may be others. */
+/* Returns the sites that have a checkpoint. The last one replaces an earlier one of its step, whose
+ * weights may be others. */
 static uint8_t sites_with(const struct core *c, const struct own_copies *k)
 {
     uint8_t last = relied_on(c, c->own.saved);
@@ -132,7 +133,7 @@ static void make_durable(struct core *c, struct core_out *out, struct own_copies
     c->own.short_of_copies = few;
 }
 
-/* now: nobody waits for further copies. */
+/* Makes checkpoints durable that have enough copies or have waited. now: nobody waits for more. */
 static void settle_copies(struct core *c, struct core_out *out, bool now)
 {
     struct own *own = &c->own;
@@ -222,7 +223,7 @@ void own_rank_joined(struct core *c, struct core_out *out, struct process_id who
         send_keep(c, out, who);
 }
 
-/* Sites that have the committed step on disk, or the seal after it. */
+/* Returns the sites that have the committed step on disk, or the seal after it. */
 static uint8_t have_step(const struct core *c)
 {
     uint8_t sites = c->own.saved;
@@ -270,13 +271,15 @@ static bool is_safe(const struct core *c)
     return relied_on(c, c->own.keeps ? have_step(c) : c->own.saved) != 0;
 }
 
-/* Ranks that restart need the last sum to end their loop, but no server to save a seal. */
+/* Whether servers are still needed. Ranks that restart need the last sum to end their loop, but no
+ * server to save a seal. */
 bool own_needs_servers(const struct core *c)
 {
     return !c->own.keeps && !(c->own.last && is_safe(c));
 }
 
-/* A site says step 0 if it has no last state, and the step if its disk has refused that. */
+/* Whether the last step is lost. A site says step 0 if it has no last state, and the step if its
+ * disk has refused that. */
 bool own_lost_last(const struct core *c)
 {
     const struct own *own = &c->own;
@@ -298,8 +301,8 @@ bool own_awaits(const struct core *c, unsigned site)
            c->gang[site].relaunches <= RELAUNCH_LIMIT + 1;
 }
 
-/* A further copy is worth less waiting than the first, and a stop or a failure less than the end of
- * a run that went well. */
+/* Returns how long the end waits for a site's save. A further copy is worth less waiting than the
+ * first, and a stop or a failure less than the end of a run that went well. */
 static uint64_t patience_ms(const struct core *c, unsigned site)
 {
     const struct own *own = &c->own;
@@ -346,7 +349,8 @@ uint64_t own_export_step(const struct core *c)
     return c->own.final_step[__builtin_ctz(relied_on(c, c->own.saved))];
 }
 
-/* All permanent sites see the run directory, so another can stand in for one that is silent. */
+/* Picks the site that exports. All permanent sites see the run directory, so another can stand in
+ * for one that is silent. */
 static uint8_t exporting_site(const struct core *c)
 {
     for (uint8_t i = 0; i < c->next.site_count; i++)
@@ -372,8 +376,9 @@ static void end_kept(struct core *c, struct core_out *out)
         end_run(c, out, STOP_REQUESTED, "stopped on request");
 }
 
-/* The sites with the last step have vanished before they saved it. As earlier in the run, another
- * site can repeat their steps, and a hub can wait for one. A disk would only refuse again. */
+/* Whether the run can go on after the sites with the last step have vanished before they saved it.
+ * As earlier in the run, another site can repeat their steps, and a hub can wait for one. A disk
+ * would only refuse again. */
 static bool can_repeat(const struct core *c)
 {
     bool can = has_hub(c);

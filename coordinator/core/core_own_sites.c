@@ -15,7 +15,7 @@ bool own_is_there(const struct core *c, unsigned site)
            !(c->own.pauses.silent >> site & 1);
 }
 
-/* Its workers may be dead, but its machine is there, or may still come back. */
+/* Whether the site's machine is there, or may still come back. Its workers may be dead. */
 static bool may_have_memory(const struct core *c, unsigned site)
 {
     const uint64_t silent_ms = c->agent[site].joined ? 0 : c->now_ms - c->agent[site].heard_ms;
@@ -27,14 +27,15 @@ static bool keeps_state(const struct core *c, unsigned site)
     return relied_on(c, c->own.with_state) >> site & 1 && may_have_memory(c, site);
 }
 
-/* A site that has just got the state is in no record yet, but has reported it as a checkpoint. */
+/* Whether the site has the state. One that has just got it is in no record yet, but has reported it
+ * as a checkpoint. */
 static bool has_got_state(const struct core *c, unsigned site)
 {
     return c->own.with_state >> site & 1 ||
            (has_hub(c) && c->own.step > 0 && hub_newest_at(c, site) >= c->own.step);
 }
 
-/* A site that still waits for the state would go on from an older one, or from the start. */
+/* Whether the site still waits for the state, and would go on from an older one or the start. */
 static bool lacks_state(const struct core *c, unsigned site)
 {
     bool anywhere = false;
@@ -47,7 +48,8 @@ static bool lacks_state(const struct core *c, unsigned site)
     return anywhere && !has_got_state(c, site) && RULE_OWNSTATE;
 }
 
-/* Without a hub, checkpoints count at permanent sites only, so one of them must have the state. */
+/* Whether another site can go on without this one. Without a hub, checkpoints count at permanent
+ * sites only, so one of them must have the state. */
 bool own_can_spare(const struct core *c, unsigned site)
 {
     for (unsigned i = 0; i < c->next.site_count; i++)
@@ -68,7 +70,8 @@ bool own_holds_source(const struct core *c, unsigned site)
     return false;
 }
 
-/* A site that follows a new hub never returns. So an old coordinator waits for ever. */
+/* Whether the site is awaited. One that follows a new hub never returns, so an old coordinator
+ * waits for ever. */
 bool own_must_return(const struct core *c, unsigned site)
 {
     return c->config.returns.awaited >> site & 1 && RULE(OWNRETURNS);
@@ -96,7 +99,8 @@ uint64_t own_wait_ms(const struct core *c, unsigned site)
                                                                  : c->config.wait_ms;
 }
 
-/* The run must not begin before such a site has joined. */
+/* Whether it may read an awaited source that no permanent site may. The run must not begin before
+ * such a site has joined. */
 static bool brings_source(const struct core *c, unsigned site)
 {
     for (unsigned k = 0; k < ARRAY_LEN(c->config.source_sites); k++) {
@@ -131,7 +135,7 @@ bool own_site_gone(struct core *c, struct core_out *out, unsigned site)
     return true;
 }
 
-/* After a meeting, before a record shows it. */
+/* Whether the site reports that it trains, which it does after a meeting, before a record does. */
 static bool says_it_trains(const struct core *c, unsigned site)
 {
     const struct msg_progress *told = &c->own.grace.site[site].told;
@@ -184,7 +188,8 @@ bool own_awaits_servers(const struct core *c)
     return awaits;
 }
 
-/* Nobody trains, and only the end of the meeting shows who still has the committed step. */
+/* Whether the site may have the state while nobody trains. Only the end of the meeting shows who
+ * still has the committed step. */
 static bool may_bring_state(const struct core *c, unsigned site)
 {
     const struct record *r = line_record(&c->line[0], core_round(c) - 1);
@@ -195,7 +200,8 @@ static bool may_bring_state(const struct core *c, unsigned site)
            !c->agent[site].sent_away && RULE(OWNBRINGS);
 }
 
-/* A script that starts at all sites at once is not away where it takes longer. */
+/* Returns how long a site may be away. A script that starts at all sites at once is not away where
+ * it takes longer. */
 static uint64_t limit_ms(const struct core *c, unsigned site)
 {
     if (c->config.mode == MODE_TORCHRUN && c->agent[site].sent_away &&
@@ -206,7 +212,7 @@ static uint64_t limit_ms(const struct core *c, unsigned site)
     return starts ? MAX(own_wait_ms(c, site), gang_ms(c)) : own_wait_ms(c, site);
 }
 
-/* Then the grace ends the wait for it. */
+/* Whether the other sites that train are a quorum. Then the grace ends the wait for this one. */
 static bool others_are_a_quorum(const struct core *c, unsigned site)
 {
     unsigned sites = 0;
@@ -269,7 +275,7 @@ static void take_lane(struct core *c, struct core_out *out, unsigned site)
         gang_died(c, out, site, false, "it was away for too long");
 }
 
-/* A new coordinator has not heard its ranks yet. They may hold the only state that is left. */
+/* Whether a new coordinator has yet to hear its ranks, which may hold the only state left. */
 static bool reconnects(const struct core *c, unsigned site)
 {
     const struct gang_state *g = &c->gang[site];
@@ -282,7 +288,7 @@ bool own_needs_guest(const struct core *c, unsigned site)
            !c->agent[site].sent_away && RULE_OWNGUEST;
 }
 
-/* Others wait for the state of a machine that does not answer. */
+/* Whether others wait for the state of this site, whose machine does not answer. */
 static bool withholds_state(const struct core *c, unsigned site)
 {
     bool waits = false;
@@ -291,7 +297,8 @@ static bool withholds_state(const struct core *c, unsigned site)
     return waits && keeps_state(c, site) && !c->agent[site].joined;
 }
 
-/* Only time counts in which another site was there to go on, and in which this process ran. */
+/* Counts each site's time away, and takes the lane of one that is overdue. Only time counts in
+ * which another site was there to go on, and in which this process ran. */
 void own_wait(struct core *c, struct core_out *out)
 {
     struct own *own = &c->own;

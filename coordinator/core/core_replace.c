@@ -48,7 +48,7 @@ static struct process_id agent_of(unsigned site)
 }
 
 /* ---- whether the site has a machine ---- */
-/* Ranks go on training while their agent restarts. */
+/* Returns how long agent and first rank have been silent. Ranks train while an agent restarts. */
 static uint64_t silent_ms(const struct core *c, unsigned site)
 {
     return c->now_ms - MAX(c->agent[site].heard_ms, c->gang[site].rank[0].heard_ms);
@@ -123,7 +123,8 @@ bool core_site_is_awaited(const struct core *c, unsigned site)
     return (hub_awaited(c) | hub_needs(c)) >> site & 1;
 }
 
-/* The log may still credit a site with what its earlier machine had. So it must show it. */
+/* Whether a site has shown that it has the state of `from`. The log may still credit it with what
+ * its earlier machine had. */
 static bool has_taken_over(const struct core *c, unsigned site, unsigned from)
 {
     if (c->config.mode == MODE_TORCHRUN) /* a world has no seals, only checkpoints */
@@ -145,7 +146,7 @@ bool core_site_hands_over(const struct core *c, unsigned site)
     return core_site_is_awaited(c, site) || !(is_alone || has_arrived);
 }
 
-/* A disk image has the key, but lacks the later checkpoints. */
+/* Whether it is the site's earlier machine. A disk image has the key, but not the later saves. */
 static bool is_same_machine(const struct core *c, const struct applicant *a)
 {
     bool is_older = has_hub(c) && c->config.mode != MODE_TORCHRUN &&
@@ -153,7 +154,7 @@ static bool is_same_machine(const struct core *c, const struct applicant *a)
     return a->changes_over || (a->is_holder && !(is_older && RULE_NEXTCOPY));
 }
 
-/* Without a hub, a permanent site always has the state. */
+/* Whether its admission may lose steps. Without a hub, a permanent site always has the state. */
 static bool may_lose_steps(const struct core *c, const struct applicant *a)
 {
     if (!has_hub(c) || is_same_machine(c, a) || another_has_state(c, a->site))
@@ -169,8 +170,9 @@ static bool may_lose_steps(const struct core *c, const struct applicant *a)
            (took_over && takeover_needs(c, safe_step) >> a->site & 1);
 }
 
-/* A preemption often ends the copy of one checkpoint to a store, or to the other sites of a world.
- * To go back further is a person's decision. */
+/* Whether the site alone has more checkpoints than may be lost. A preemption often ends the copy of
+ * one checkpoint to a store, or to the other sites of a world. To go back further is a person's
+ * decision. */
 static bool has_only_checkpoints(const struct core *c, const struct applicant *a)
 {
     const uint64_t safe_step = saved_elsewhere(c, a, true);
@@ -182,8 +184,9 @@ static bool has_only_checkpoints(const struct core *c, const struct applicant *a
     return only_here > under_way && RULE_NEXTONLY;
 }
 
-/* Silence does not show that a machine is lost. But a spec with a store expects to lose disks, and
- * another site goes on after the wait in any case. */
+/* Whether the site may hold the last state, with no store and no other site. Silence does not show
+ * that a machine is lost. But a spec with a store expects to lose disks, and another site goes on
+ * after the wait in any case. */
 static bool is_last_holder(const struct core *c, const struct applicant *a)
 {
     for (unsigned i = HUB_SITE + 1; i < c->next.site_count; i++)
@@ -213,7 +216,7 @@ static void note_question(struct core *c, struct core_out *out, unsigned site)
                c->plan.site_name[site]);
 }
 
-/* Until a person decides, no machine should cost money. */
+/* Ends the run if the only disk stays away: no machine should cost money until a person decides. */
 static void end_without_disk(struct core *c, struct core_out *out, unsigned site)
 {
     uint64_t waited_ms = c->now_ms - c->hub.succession[site].first_asked_ms;
@@ -250,7 +253,8 @@ enum admission core_on_applicant(struct core *c, uint64_t now_ms, const struct a
     return c->config.wait_ms == WAIT_FOREVER_MS ? ADMIT_NEEDED : ADMIT_LATER;
 }
 
-/* Machines that need longer to start would displace each other for ever, so the time doubles. */
+/* Reserves the site for the admitted machine. Machines that need longer to start would displace
+ * each other for ever, so the time doubles. */
 static void reserve(struct core *c, unsigned site)
 {
     struct succession *s = &c->hub.succession[site];

@@ -34,20 +34,20 @@ enum admission {
     ADMIT_OVER,   /* the run has ended */
 };
 
-/* A machine asks again every second or so, until it is admitted. */
+/* Decides whether a machine may become a site. It asks every second or so, until it is admitted. */
 enum admission core_on_applicant(struct core *c, uint64_t now_ms, const struct applicant *a,
                                  struct core_out *out);
-/* After ADMIT_LATER: the deadline ends the run, and does not admit the machine. */
+/* Whether the deadline after ADMIT_LATER ends the run, and does not admit the machine. */
 bool core_holder_stays(const struct core *c, const struct applicant *a);
-/* After ADMIT_NOW, once no other key of the site works. */
+/* Gives the site to the machine. Call it after ADMIT_NOW, once no other key of the site works. */
 void core_on_admitted(struct core *c, uint64_t now_ms, const struct applicant *a,
                       struct core_out *out);
 
 bool core_site_answers(const struct core *c, unsigned site);
 bool core_site_has_left(const struct core *c, unsigned site);
-/* Its agent has not yet found this new coordinator, and would miss a STOP. */
+/* Whether its agent has not yet found this new coordinator, and would miss a STOP. */
 bool core_site_reconnects(const struct core *c, unsigned site);
-/* Only this site can save a hub's newest steps, and no other site waits for it. */
+/* Whether only this site can save a hub's newest steps, and no other site waits for it. */
 bool core_site_is_alone(const struct core *c, unsigned site);
 bool core_site_is_awaited(const struct core *c, unsigned site);      /* for its checkpoint */
 bool core_site_hands_over(const struct core *c, unsigned site);      /* somebody still lacks it */

@@ -38,7 +38,8 @@ bool takeover_expects(const struct core *c, unsigned site)
     return !t->leader || t->needed >> site & 1 || hub_newest_at(c, site) > 0;
 }
 
-/* An earlier leader may have gone on with some site, and reached any step. */
+/* Returns 0 for an offer that does not count. An earlier leader may have gone on with some site,
+ * and reached any step. */
 uint64_t takeover_offered(const struct core *c, uint64_t offered)
 {
     bool counts = !c->config.takeover.leader || offered & LEADER_OFFERS_OWN || !RULE_TAKEFORK;
@@ -74,15 +75,16 @@ void takeover_name(struct core *c, struct core_out *out, unsigned site)
                c->plan.site_name[site]);
 }
 
-/* The log of a coordinator that has restarted may have lost its end. A stop only repeats the step
- * of that log. */
+/* Whether the hub knows the committed step. The log of a coordinator that has restarted may have
+ * lost its end. A stop only repeats the step of that log. */
 static bool knows_step(const struct core *c)
 {
     return c->own.trained &&
            (c->hub.saw_step || c->own.last || !c->config.takeover.leader || !RULE_TAKESURE);
 }
 
-/* In any generation: the hub may have been started again while it waited. */
+/* Tells of the steps that a takeover has lost. It does so in any generation: the hub may have been
+ * started again while it waited. */
 void takeover_progress(struct core *c, struct core_out *out)
 {
     const struct takeover *t = &c->config.takeover;
@@ -96,7 +98,8 @@ void takeover_progress(struct core *c, struct core_out *out)
                    (unsigned long long)t->step, (unsigned long long)c->own.step);
 }
 
-/* The site that took over may have been cut off, and then others have heard of later steps. */
+/* Takes a later step of an earlier leader, and returns whether it did. The site that took over may
+ * have been cut off, and then others have heard of later steps. */
 bool core_on_mirror(struct core *c, const struct msg_mirror *m)
 {
     struct takeover *t = &c->config.takeover;
@@ -113,7 +116,8 @@ const struct takeover *core_takeover(const struct core *c)
     return &c->config.takeover;
 }
 
-/* The last record names a step before the sites have sealed it. */
+/* Fills the message for the sites' mirrors, and returns whether its step is known. The last record
+ * names a step before the sites have sealed it. */
 bool core_mirror(const struct core *c, struct msg_mirror *out)
 {
     const struct record *r = line_record(&c->line[0], core_round(c) - 1);

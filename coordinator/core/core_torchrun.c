@@ -50,7 +50,8 @@ uint8_t core_note_step(struct core *c)
     return proven;
 }
 
-/* The program has trained without these sites, so they are the likely cause at any rank. */
+/* Sends the added sites away. The program has trained without them, so they are the likely cause at
+ * any rank. */
 bool torchrun_blames_added(struct core *c, struct core_out *out, const char *why)
 {
     bool blames = false;
@@ -69,7 +70,7 @@ bool torchrun_blames_added(struct core *c, struct core_out *out, const char *why
 }
 
 /* ---- restarts ---- */
-/* The mail of a world goes through the servers of its sites, and of a hub. */
+/* Whether a world has lost a server. Its mail goes through those of its sites, and of a hub. */
 static bool lost_server(const struct core *c, uint8_t sites)
 {
     for (unsigned s = 0; s < c->view.slot_count; s++) {
@@ -81,7 +82,7 @@ static bool lost_server(const struct core *c, uint8_t sites)
     return view_copies_lost(c);
 }
 
-/* Each restart has a death, which people are told of. */
+/* Returns a restart's death event, and adds one if needed: people are told of one each time. */
 static const struct core_action *cause_of(struct core *c, struct core_out *out, uint8_t lost)
 {
     const uint8_t site = lost ? (uint8_t)__builtin_ctz(lost) : 0;
@@ -101,7 +102,7 @@ static bool has_returned(const struct core *c, unsigned site)
     return gang_place(c, site) == GANG_PARKED && own_is_there(c, site);
 }
 
-/* A site that was set aside for its silence gets a new trial from time to time. */
+/* Whether a site may enter. One set aside for its silence gets a new trial from time to time. */
 bool torchrun_can_enter(const struct core *c, unsigned site)
 {
     const struct aside *a = &c->aside[site];
@@ -148,8 +149,9 @@ void torchrun_settle(struct core *c, struct core_out *out)
         restart(c, out, now.living);
 }
 
-/* Steps that are not saved are no progress. Nor is one more copy with the next number: a program
- * may save what it has just loaded, in each start. */
+/* Counts a death, and gives up after too many without progress. Steps that are not saved are no
+ * progress. Nor is one more copy with the next number: a program may save what it has just loaded,
+ * in each start. */
 void torchrun_death(struct core *c, struct core_out *out, unsigned site, const char *why)
 {
     const uint64_t saved = core_own_checkpoint(c).step;
@@ -178,7 +180,8 @@ static void name_waiting(struct core *c, struct core_out *out)
     }
 }
 
-/* Rounds go on whatever the program does, so only the user can say how long a step may take. */
+/* Restarts a program that makes no step in time. Rounds go on whatever the program does, so only
+ * the user can say how long a step may take. */
 static void time_steps(struct core *c, struct core_out *out)
 {
     char why[200];

@@ -49,7 +49,7 @@ bool torchrun_abandon_save(struct core *c, struct core_out *out, const char *why
     return true;
 }
 
-/* world: the sites that still run the program; 0: it has died or finished. */
+/* Starts the program anew. world: the sites that still run it; 0: it has died or finished. */
 static void start_next(struct core *c, struct core_out *out, uint8_t world)
 {
     const struct program_end was = c->own.ending;

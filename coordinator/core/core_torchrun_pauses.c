@@ -27,8 +27,9 @@ static uint64_t heard_ms(const struct core *c, unsigned site)
     return newest_ms;
 }
 
-/* coordinator.silence_seconds asks for a deadline. A site that drains is about to lose its machine.
- * A stop waits for a save, up to worker.grace, but not for a site that was silent before. */
+/* Whether the run waits through a site's silence. coordinator.silence_seconds asks for a deadline.
+ * A site that drains is about to lose its machine. A stop waits for a save, up to worker.grace, but
+ * not for a site that was silent before. */
 static bool may_pause(const struct core *c, unsigned site)
 {
     const struct program_end *e = &c->own.ending;
@@ -36,7 +37,7 @@ static bool may_pause(const struct core *c, unsigned site)
            !own_closed(c) && !e->leaving && (!c->stopping || heard_ms(c, site) > e->asked_ms);
 }
 
-/* It begins well before the lease of any process ends. */
+/* Excuses the sites that are quiet. It begins well before the lease of any process ends. */
 void pauses_tick(struct core *c)
 {
     struct pauses *p = &c->own.pauses;

@@ -8,9 +8,9 @@
 
 #include "coordinator/core/core.h"
 
-/* digest_core.c. Of a core that has only replayed; into one that core_init has just made. */
+/* Writes a core that has only replayed, or reads into one fresh from core_init (digest_core.c). */
 void digest_core(struct codec *c, struct core *core);
-/* False: the core has state that a digest lacks, so the log must keep its entries for now. */
+/* Whether a digest can hold the core's whole state. If not, the log must keep its entries. */
 bool digest_can_hold(const struct core *core);
 
 /* log_entry.c */
@@ -69,7 +69,7 @@ static inline void digest_text(struct codec *c, char *text, size_t size)
         get_str(c->r, text, size);
 }
 
-/* Returns the count that was written or read; 0 for one above the limit. */
+/* Writes or reads a count, and returns it; 0 for one above the limit. */
 static inline uint32_t digest_count(struct codec *c, uint32_t count, uint32_t limit)
 {
     digest_u32(c, &count);

@@ -20,7 +20,7 @@ static uint64_t save_bytes(const struct run_plan *p)
     return p->torchrun.sites ? p->parameters * SAVE_BYTES_PER_PARAMETER : 0;
 }
 
-/* A site that returns with an empty disk starts with the newest save and the outer momentum. */
+/* Returns what a site with an empty disk gets back: the newest save and the outer momentum. */
 static uint64_t return_bytes(const struct run_plan *p)
 {
     if (!p->disk_saves || p->torchrun.sites < 2)

@@ -62,7 +62,7 @@ double plan_top_k_share(double density)
     return (double)topk_shape_of(TOPK_GROUP_ELEMS, density).words / TOPK_GROUP_ELEMS;
 }
 
-/* Servers cannot add its codes up, so a rank fetches that of each site. */
+/* Scales the traffic for top-k. Servers cannot add its codes up, so a rank fetches each site's. */
 void plan_own_top_k(struct run_plan *p, double density)
 {
     p->own.dense_sent_bytes = p->wan.contributed + p->wan.replicated;
@@ -77,7 +77,7 @@ void plan_own_top_k(struct run_plan *p, double density)
         *pulled[i] = (uint64_t)((double)*pulled[i] * plan_top_k_share(density) * p->own.codes);
 }
 
-/* The shards count each tensor once, but a step may average it several times. */
+/* Scales the traffic: the shards count each tensor once, but a step may average it repeatedly. */
 static void count_repeats(struct run_plan *p, const struct plan_loop *loop, double density)
 {
     uint64_t *counts[] = {&p->wan.contributed, &p->wan.replicated, &p->wan.pulled,
@@ -122,8 +122,9 @@ static void count_ranks(struct plan_site *s, const struct plan_loop_site *measur
     }
 }
 
-/* A server has the sum of the round before, the contribution of each site, and one in the queue of
- * a connection. With top-k, only the last round is that large, so no such sum is before it. */
+/* Sets the memory of each shard. A server has the sum of the round before, the contribution of each
+ * site, and one in the queue of a connection. With top-k, only the last round is that large, so no
+ * such sum is before it. */
 void plan_own_servers(struct run_plan *p)
 {
     unsigned sites = 0;

@@ -7,7 +7,7 @@
 enum { PARTS = 4 };
 static const char *const keys[PARTS] = {"compute", "sums", "seals", "link"};
 
-/* NAN: not known. False: none is. */
+/* Fills in the times of a step's parts, NAN if not known. False: none is known. */
 static bool parts_of(const struct run_plan *p, double ms[PARTS])
 {
     const bool has_link = *p->link.text;

@@ -11,7 +11,8 @@
 #define JOURNAL_BYTES_PER_SECOND 2e9
 #define SMALL_JOURNAL_BYTES 67108864.0
 
-/* Without the time of a step, the longest interval: its journal is the largest. */
+/* Returns the steps between seals by time. Without the time of a step, the longest interval: its
+ * journal is the largest. */
 static uint32_t paced_every(const struct plan_sealer *sealers, unsigned count, double step_s)
 {
     double wanted = step_s > 0 ? 1 : MOST_STEPS,
@@ -26,8 +27,8 @@ static uint32_t paced_every(const struct plan_sealer *sealers, unsigned count, d
     return (uint32_t)fmax(fmin(wanted, most), 1);
 }
 
-/* A round ends with a seal, and none is made while its change crosses. A seal by time also keeps
- * its distance from the end of the round. */
+/* Returns the mean number of seals in a step. A round ends with a seal, and none is made while its
+ * change crosses. A seal by time also keeps its distance from the end of the round. */
 static double seals_per_step(const struct run_plan *p, const struct job_spec *spec)
 {
     const double apart = p->own.seal_every, round = p->pace.every,

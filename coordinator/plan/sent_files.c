@@ -33,7 +33,8 @@ static bool is_code(const char *name)
     return dot && (strcmp(dot, ".py") == 0 || strcmp(dot, ".sh") == 0);
 }
 
-/* The second image has the code for the working folder. A file that is in both is listed once. */
+/* Lists the names of the code, or of the other files; malloc. The second image has the code for the
+ * working folder. A file that is in both is listed once. */
 static char *list_of(const char *first, const char *second, bool wants_code)
 {
     char *list = NULL;

@@ -20,8 +20,8 @@ static uint64_t chunk_elems(const struct plan_shapes *m)
                m->parameters / MANY_CHUNKS);
 }
 
-/* Each tensor ends in a short chunk, and each chunk in a short block. With top-k, each site has a
- * code beside each chunk. */
+/* Whether the model fits a layout's limits. Each tensor ends in a short chunk, and each chunk in a
+ * short block. With top-k, each site has a code beside each chunk. */
 static bool fits(const struct plan_shapes *m, uint64_t sites, double density)
 {
     const uint64_t codes = density > 0 && sites > 1 ? sites : 0,
@@ -33,7 +33,8 @@ static bool fits(const struct plan_shapes *m, uint64_t sites, double density)
     return tensors <= LAYOUT_TENSORS_MAX && blocks <= LAYOUT_BLOCKS_MAX;
 }
 
-/* Rounded down to a tenth. 0: the number of tensors is to blame. */
+/* Returns the most billions of parameters that fit, rounded down to a tenth. 0: the number of
+ * tensors is to blame. */
 static double most_billions(struct plan_shapes m, uint64_t sites, double density)
 {
     const uint64_t tenth = 100000000;
@@ -87,25 +88,26 @@ static unsigned ranks_of(const struct plan_site *s, unsigned node)
     return (unsigned)(s->first_rank[node + 1] - s->first_rank[node]);
 }
 
-/* Ranks that hold one copy of the state together. */
+/* Returns how many ranks hold one copy of the state together. */
 static unsigned sharing_of(const struct run_plan *p, const struct plan_site *s)
 {
     return p->shapes.shard ? MIN(p->shapes.shard, s->ranks) : s->ranks;
 }
 
-/* Per parameter: the common weight and its momentum, and the residual of top-k. */
+/* Returns the bytes per parameter of the common weight, its momentum and the residual of top-k. */
 static double outer_bytes(const struct run_plan *p)
 {
     return pace_is_local(p->pace) ? (2.0 + p->own.top_k) * sizeof(float) : 0;
 }
 
-/* Per parameter: the two copies of the state that train.on_spike keeps. */
+/* Returns the bytes per parameter of the two copies of the state that train.on_spike keeps. */
 static double rollback_bytes(const struct run_plan *p, const struct job_spec *spec)
 {
     return spec->on_spike ? 2 * (p->shapes.state_bytes + outer_bytes(p)) : 0;
 }
 
-/* Also the change of a round, and with overlap the weights at its departure. */
+/* Returns a rank's bytes for local steps: the outer state, the change of a round, and with overlap
+ * the weights at its departure. */
 static uint64_t beside_weights_bytes(const struct run_plan *p, const struct job_spec *spec,
                                      const struct plan_site *s)
 {
@@ -123,14 +125,15 @@ static uint64_t blocks_of(const struct run_plan *p)
     return blocks;
 }
 
-/* Of a rank's share of the sum. */
+/* Returns the bytes of a rank's share of the sum. */
 static uint64_t box_bytes(const struct run_plan *p, const struct job_spec *spec,
                           const struct plan_site *s)
 {
     return job_training_sites(spec) > 1 ? sizeof(float) * p->parameters / s->ranks : 0;
 }
 
-/* A rank of a node with so many. Of tensors that several hold, one seals each for its node. */
+/* Describes the seals of a rank on a node with so many. Of tensors that several hold, one seals
+ * each for its node. */
 static struct plan_sealer sealer_of(const struct run_plan *p, const struct job_spec *spec,
                                     unsigned site, unsigned ranks)
 {
@@ -202,7 +205,7 @@ static void move(struct run_plan *p, struct load *load, struct end from, struct 
     count_end(p, load, to, from.site == to.site ? FLOW_INSIDE : FLOW_RECEIVED, bytes);
 }
 
-/* As count_bytes of plan.c, and plan_own_top_k. */
+/* Adds a shard's traffic to `load`, as count_bytes of plan.c and plan_own_top_k do. */
 static void count_shard(struct run_plan *p, const struct job_spec *spec,
                         const struct plan_shard *shard, struct load *load)
 {
@@ -228,7 +231,7 @@ static void count_shard(struct run_plan *p, const struct job_spec *spec,
     }
 }
 
-/* A process has one thread for its connections. */
+/* Sets each node's time for an exchange. A process has one thread for its connections. */
 static void count_seconds(struct run_plan *p, const struct load *load)
 {
     for (unsigned i = 0; i < p->site_count; i++)

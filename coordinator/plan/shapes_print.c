@@ -19,7 +19,7 @@ static void print_costs(const struct plan_site *s, unsigned node, char *out, siz
              n->exchange_seconds);
 }
 
-/* Neighbours with the same figures share a row. */
+/* Prints a site and the costs of its nodes. Neighbours with the same figures share a row. */
 static void print_site(const struct plan_site *s, FILE *out)
 {
     char row[300], next[300], nodes[24];

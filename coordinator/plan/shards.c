@@ -12,7 +12,7 @@ unsigned plan_names_of_round(const struct run_plan *p)
     return n;
 }
 
-/* A large model has millions of blocks, and most are as the one before. */
+/* Counts equal blocks from `first` on. A large model has millions, most like the one before. */
 static uint32_t equal_blocks(const struct layout *l, const uint32_t *owner, uint32_t first)
 {
     uint32_t b = first + 1;

@@ -54,7 +54,7 @@ static int share(struct shell *s, const struct access *list, struct err *err)
     return 0;
 }
 
-/* Entries usually keep their places. */
+/* Finds an entry in another list. It looks at `place` first, which entries usually keep. */
 static const struct access_entry *twin_in(const struct access *list, const struct access_entry *e,
                                           unsigned place)
 {
@@ -63,7 +63,8 @@ static const struct access_entry *twin_in(const struct access *list, const struc
     return stayed ? &list->entry[place] : access_find(list, e->name, e->key);
 }
 
-/* A file that was removed, or replaced by an older one, must not let a revoked key in again. */
+/* Reads the list, and stores again the entries that it has lost. A file that was removed, or
+ * replaced by an older one, must not let a revoked key in again. */
 static int read_whole(struct shell *s, struct access *list, struct err *err)
 {
     const struct access *known = loop_access(s->loop);
@@ -96,7 +97,7 @@ static void tell_replaced(struct shell *s, const struct access_entry *e)
                                      .text = access_describe(e, what)});
 }
 
-/* Returns the sites that have lost a key, other than to a replacement. */
+/* Reports new revocations. Returns the sites that have lost a key, other than to a replacement. */
 static unsigned tell_revocations(struct shell *s, const struct access *old,
                                  const struct access *now)
 {
@@ -132,7 +133,7 @@ static bool is_out(struct shell *s, uint8_t site, bool lost_key)
                                   &(struct err)ERR_INIT) < 0);
 }
 
-/* Nobody waits for a site that cannot come back. */
+/* Tells the core of the sites without a key, so that nobody waits for one that cannot come back. */
 static void put_out(struct shell *s, unsigned news)
 {
     for (uint8_t site = 0; site < (uint8_t)s->job.spec.site_count && !s->ending; site++) {
@@ -163,7 +164,7 @@ void shell_access_look(struct shell *s)
 }
 
 /* ---- renewal ---- */
-/* By the wall clock, which jumps when the machine wakes up. */
+/* Renews the run's certificates when due by the wall clock, which jumps when the machine wakes. */
 static void renew_own(struct shell *s)
 {
     struct err err = ERR_INIT;
@@ -174,8 +175,8 @@ static void renew_own(struct shell *s)
         log_warn(&s->log, "cannot renew the certificates: %s", err.text);
 }
 
-/* A key renews only itself, or its revocation would miss its successors. The exception is the key
- * that an earlier release has given to the site. */
+/* Renews a peer's certificate. A key renews only itself, or its revocation would miss its
+ * successors. The exception is the key that an earlier release has given to the site. */
 static int renew(struct shell *s, struct link *link, const struct msg_renew *m,
                  struct bytes request, struct pem *out, struct err *err)
 {
@@ -202,7 +203,8 @@ static int renew(struct shell *s, struct link *link, const struct msg_renew *m,
     return 0;
 }
 
-/* Only the folder's key vouches, so a node that has lost the folder loses its certificates too. */
+/* Signs a node's key. Only the folder's key vouches, so a node that has lost the folder loses its
+ * certificates too. */
 static int sign_node(struct shell *s, struct link *link, struct bytes request, struct pem *out,
                      struct err *err)
 {

@@ -91,7 +91,8 @@ void shell_change_no_room(struct shell *s, unsigned site, const char *error)
         settle(s, f->now.current, VERSION_AGREED, m.text);
 }
 
-/* A site that is away gets the version when it returns. Returns whether it may object yet. */
+/* Proposes the version to a site, and returns whether it may object yet. A site that is away gets
+ * the version when it returns. */
 static bool ask(struct shell *s, unsigned site)
 {
     struct shell_versions *v = s->versions;
@@ -167,7 +168,8 @@ static void mark_away(struct shell *s)
     }
 }
 
-/* The mark stays when a proposal is withdrawn, because the program may be ending already. */
+/* Tells the core whether the program is to pause for a version. The mark stays when a proposal is
+ * withdrawn, because the program may be ending already. */
 static void follow_wish(struct shell *s)
 {
     struct shell_versions *v = s->versions;

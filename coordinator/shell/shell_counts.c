@@ -75,8 +75,8 @@ static double train_loss(const struct shell *s, bool is_running)
     return mean;
 }
 
-/* The script's own count is in its checkpoints. Between them, the lines of the steps add up, if
- * this directory has all of them. */
+/* Fills in the report's counts for an own loop. The script's own count is in its checkpoints.
+ * Between them, the lines of the steps add up, if this directory has all of them. */
 void shell_fill_own(const struct shell *s, struct report *r)
 {
     const struct steps *st = shell_metrics_steps(s);
@@ -114,7 +114,8 @@ static bool has_whole_loss(const struct shell *s)
            oldest.epoch != shell_metrics_steps(s)->sums.epoch;
 }
 
-/* A checkpoint has no losses, so a run that resumes from one alone lacks those before it. */
+/* Tells if the train loss lacks early steps. A checkpoint has no losses, so a run that resumes from
+ * one alone lacks those before it. */
 void shell_tell_partial_loss(struct shell *s, bool has_final_loss)
 {
     char text[200];
@@ -131,8 +132,9 @@ void shell_tell_partial_loss(struct shell *s, bool has_final_loss)
         report_notice(s->events, "coordinator", &notice);
 }
 
-/* The ranks name the site that a line lacks, but a kill can lose their notice. Nor can they know
- * that a line has samples which they deal again. */
+/* Tells if the samples of metrics.jsonl differ from the report's. The ranks name the site that a
+ * line lacks, but a kill can lose their notice. Nor can they know that a line has samples which
+ * they deal again. */
 void shell_check_lines(struct shell *s)
 {
     char text[280];

@@ -67,7 +67,8 @@ static void carry_out(struct shell *s, uint8_t site, bool gives_up)
     shell_run(s);
 }
 
-/* A site's own drain is not stored: after an eviction, its nodes return with the same visit. */
+/* Drains a visiting site, now or when it answers. A site's own drain is not stored: after an
+ * eviction, its nodes return with the same visit. */
 void shell_drain_visit(struct shell *s, const struct msg_drain *m, bool by_person)
 {
     if (m->site >= s->job.spec.site_count || !shell_visits(s, m->site))
@@ -84,7 +85,8 @@ void shell_drain_visit(struct shell *s, const struct msg_drain *m, bool by_perso
         carry_out(s, m->site, m->gives_up);
 }
 
-/* A hub that has taken over knows no earlier visit. Nor did release 0.2.0 list them. */
+/* Prints what a drain means for a site that is away. A hub that has taken over knows no earlier
+ * visit. Nor did release 0.2.0 list them. */
 void drain_print_away(const char *run_dir, const char *site, bool gives_up, FILE *out)
 {
     char name[LIST_NAME_BYTES];
@@ -99,7 +101,7 @@ void drain_print_away(const char *run_dir, const char *site, bool gives_up, FILE
                     "it arrives. End the join there, or drain the site again once it is here");
 }
 
-/* Of an earlier coordinator. A new visit that began with this one has joined by then. */
+/* Recalls an earlier coordinator's drain. A new visit begun with this one has joined by then. */
 static void recall_drain(struct shell *s, unsigned site)
 {
     if (s->drain[site].is_known || core_is_new(s->core) || !shell_visits(s, site))
@@ -129,7 +131,8 @@ void shell_follow_drains(struct shell *s, struct process_id heard)
     }
 }
 
-/* A join that began with a resume may arrive after the drain that followed it. */
+/* Drops a site's drain, except for the same machine at a new coordinator. A join that began with a
+ * resume may arrive after the drain that followed it. */
 void shell_forget_drain(struct shell *s, unsigned site, bool is_same_machine)
 {
     s->drain[site].waits &= is_same_machine && core_is_new(s->core);
@@ -151,7 +154,8 @@ static void stop_other_nodes(const struct shell *s, unsigned site)
             send_stop(m);
 }
 
-/* False: it joins, because the run still counts on the site, which may have to save. */
+/* Handles the JOIN of a drained node, and returns whether it must end. False: it joins, because the
+ * run still counts on the site, which may have to save. */
 static bool drained_node_is_back(struct shell *s, const struct msg_join *m)
 {
     const unsigned site = m->who.site;
@@ -172,7 +176,8 @@ static bool drained_node_is_back(struct shell *s, const struct msg_join *m)
     return has_left;
 }
 
-/* A new hub learns from the other sites whether they lack its checkpoint. */
+/* Whether a drained site must dial again later. A new hub learns from the other sites whether they
+ * lack its checkpoint. */
 static bool is_back_too_early(const struct core *c, unsigned site)
 {
     return core_is_new(c) && core_site_has_left(c, site) && !core_site_is_awaited(c, site) &&

@@ -87,7 +87,8 @@ static struct applicant applicant_of(const struct shell *s, const struct questio
     return a;
 }
 
-/* A Slurm job stops at each time limit, and a service at each reboot. Machines then wait. */
+/* Tells a machine that the run has ended, unless it will start again. A Slurm job stops at each
+ * time limit, and a service at each reboot. Machines then wait. */
 static void dismiss(const struct shell *s, struct link *link)
 {
     struct err lost = ERR_INIT; /* the peer has a deadline */
@@ -105,7 +106,7 @@ void shell_dismiss_applicants(struct shell *s)
             dismiss(s, s->member[i].link);
 }
 
-/* No refusal, so the log gets no warning. */
+/* Tells a machine why it is not admitted now. That is no refusal, so the log gets no warning. */
 static int put_off(const struct question *q, int code, const char *why, struct err *err)
 {
     struct msg_failed m = {.who = {.role = ROLE_COORDINATOR}, .code = code};
@@ -126,7 +127,7 @@ static int put_off_for_state(const struct question *q, int code, bool holder_sta
     return put_off(q, code, why, err);
 }
 
-/* The list changes first, so no crash leaves two machines with valid keys. */
+/* Gives a site to a machine. The list changes first, so no crash leaves two with valid keys. */
 static int admit(struct shell *s, struct question *q, const struct applicant *a, struct err *err)
 {
     TRY(access_store_alone(

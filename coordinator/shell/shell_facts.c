@@ -28,7 +28,7 @@ struct teller {
     bool later; /* what is known comes from an earlier start */
 };
 
-/* "site b" and "site a", or two workers of one site, or one worker at two times. */
+/* Names both sides: "site b" and "site a", two workers of one site, or one worker at two times. */
 static void name_both(const struct known *k, const struct teller *t, char now[NAME_BYTES + 8],
                       char then[NAME_BYTES + 32])
 {
@@ -76,7 +76,7 @@ static void describe_data(const struct known *k, const struct teller *t,
              now, then, how);
 }
 
-/* False: this difference needs no notice. */
+/* Writes the notice about facts that differ. False: this difference needs no notice. */
 static bool describe(const struct job_spec *spec, const char *name, const struct known *k,
                      const struct teller *t, const char *told, struct msg_notice *out)
 {
@@ -121,7 +121,7 @@ static void take_line(const char **text, char *out, size_t size)
     *text += length + ((*text)[length] == '\n');
 }
 
-/* A file that is missing or damaged leaves some or all of `k` empty. */
+/* Reads stored facts. A file that is missing or damaged leaves some or all of `k` empty. */
 static void read_known(const char *path, struct known *k)
 {
     struct err none = ERR_INIT;
@@ -149,7 +149,7 @@ static void write_known(struct shell *s, const char *path, const struct known *k
         log_warn(&s->log, "%s", err.text);
 }
 
-/* A file that this machine lacks is the site's own. */
+/* Finds a file that differs on this machine. One that this machine lacks is the site's own. */
 static bool find_edited(const struct job_worker *w, const char *facts, char name[FACT_BYTES])
 {
     char path[PATH_BYTES], told[FACT_BYTES], own[FACT_BYTES];
@@ -187,7 +187,8 @@ static void compare_file(void *arg, const struct version_change *c)
     sought->is_same = sought->is_same || strcmp(own, sought->checksum) == 0;
 }
 
-/* An edit on this machine's disk is in no site's training, and in no export, until an apply. */
+/* Finds a site's file that differs from the version's. An edit on this machine's disk is in no
+ * site's training, and in no export, until an apply. */
 static bool find_own(const struct version *v, const char *facts, char name[FACT_BYTES])
 {
     char told[FACT_BYTES];
@@ -201,7 +202,8 @@ static bool find_own(const struct version *v, const char *facts, char name[FACT_
     return false;
 }
 
-/* told: new facts of the site, or "". A copy gets one notice in each start. */
+/* Tells if a joined site's copy of the script differs. told: new facts of the site, or "". A copy
+ * gets one notice in each start. */
 static void check_copy(struct shell *s, unsigned site, const char *told)
 {
     const struct job_site *at = &s->job.spec.sites[site];
@@ -250,7 +252,7 @@ void shell_check_scripts(struct shell *s)
         check_copy(s, i, "");
 }
 
-/* Few names, so that no site can fill the folder. */
+/* Whether facts may have that name. There are few names, so that no site can fill the folder. */
 static bool is_name(const char *name)
 {
     return strcmp(name, "versions") == 0 || strcmp(name, "script") == 0 ||

@@ -47,7 +47,7 @@ static void keep_declaration(struct replay *r, struct bytes from)
     r->declaration_size = from.size;
 }
 
-/* 1 ends the replay. */
+/* Replays one entry of the log. Returns 1 at the last one, which ends the replay. */
 static int visit(void *arg, const struct log_entry *e, const void *blob, size_t blob_size,
                  struct err *err)
 {

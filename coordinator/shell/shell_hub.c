@@ -80,7 +80,7 @@ static void reset(struct shell_fetch *f)
     f->turn++;
 }
 
-/* why NULL: the hub has it. */
+/* Ends a fetch, and tells the core. why NULL: the hub has the checkpoint. */
 static void finish(struct shell *s, const char *why, bool site_failed)
 {
     struct msg_saved m = s->fetch->source;
@@ -102,7 +102,7 @@ static void ask(struct shell *s, struct link *link, const char *name, uint64_t o
         shell_refuse(s, link, "does not read what the hub asks for");
 }
 
-/* To the first byte from here on that has not come. */
+/* Moves `p` to the first byte from here on that has not come. */
 static void skip_whole_files(const struct ckpt_incoming *in, struct place *p)
 {
     while (!p->at_end && p->offset_bytes >= p->file.size_bytes)

@@ -35,7 +35,8 @@ static bool knows_secret(const struct link *link, const struct msg_enrol *m, con
     return !differs;
 }
 
-/* The new token has the same secret, until `viaduct token` or a revocation ends both. */
+/* Sends the kept token to a machine that knows its secret. The new token has the same secret, until
+ * `viaduct token` or a revocation ends both. */
 static void on_message(void *arg, struct link *link, enum msg_type type, void *msg,
                        const uint8_t *payload, size_t size)
 {

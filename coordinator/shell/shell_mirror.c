@@ -34,8 +34,8 @@ uint64_t shell_stored_step(const struct shell *s)
     return step;
 }
 
-/* `--give-up` gives up a site's disk, not its copies. A hub that was restored from a store is the
- * leader of site 0. */
+/* Returns the newest step in a store. `--give-up` gives up a site's disk, not its copies. A hub
+ * that was restored from a store is the leader of site 0. */
 static uint64_t stored_step(const struct shell *s, bool has_saved)
 {
     const struct takeover *t = &s->config.takeover;
@@ -86,7 +86,7 @@ void shell_note_pods(struct shell *s, const struct member *m, bool joined)
         log_warn(&s->log, "%s", err.text);
 }
 
-/* Without the file, the next coordinator only waits for that site again. */
+/* Stores the takeover. Without the file, the next coordinator only waits for that site again. */
 void shell_keep_takeover(struct shell *s)
 {
     struct err err = ERR_INIT;

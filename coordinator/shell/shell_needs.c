@@ -4,7 +4,7 @@
 
 #include "coordinator/shell/shell.h"
 
-/* A hub has no copy, and so knows no size. */
+/* Returns the size of the newest save. A hub has no copy, and so knows no size. */
 static uint64_t copy_bytes(const struct shell *s)
 {
     char dir[PATH_MAX];

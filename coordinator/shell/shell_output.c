@@ -141,7 +141,7 @@ void shell_output_take(struct shell *s, const struct member *me, const struct ms
     take(s, me, m, lines);
 }
 
-/* An agent closes its link when its ranks have ended. */
+/* Whether more output may come. An agent closes its link when its ranks have ended. */
 static bool is_awaited(const struct shell *s)
 {
     for (const struct member *m = s->member; m < s->member + s->member_end; m++)

@@ -7,13 +7,13 @@
 
 void shell_output_take(struct shell *s, const struct member *me, const struct msg_printed *m,
                        struct bytes lines);
-/* After the loop has stopped: runs it for a few seconds more, while last lines are on their way.
- * They often say why the run has ended. */
+/* Runs the stopped loop for a few seconds more, while last lines are on their way. They often say
+ * why the run has ended. */
 void shell_output_linger(struct shell *s);
 void shell_output_close(struct shell *s); /* before the loop is freed */
 
-/* shell_people.c, at the end: whether a `viaduct logs -f` still lacks lines. The first call ends
- * its wait for more. */
+/* Returns whether a `viaduct logs -f` still lacks lines, at the end (shell_people.c). The first
+ * call ends its wait for more. */
 bool shell_people_finish_logs(struct shell *s);
 
 #endif

@@ -28,7 +28,7 @@ void shell_set_waits(struct shell *s)
             s->config.source_sites[i] = (uint8_t)job_source_sites(spec, &spec->sources[i]);
 }
 
-/* The end of a long text has the file's name and the progress. */
+/* Records what a site waits for. A long text keeps its end, with the file's name and progress. */
 static void note_wait(struct shell *s, struct process_id from, char *text)
 {
     for (char *p = text; (p = strpbrk(p, "\t\n"));)
@@ -53,7 +53,8 @@ const char *shell_waits_for(const struct shell *s, unsigned site)
     return "";
 }
 
-/* A rank sends this before it opens a source. Only names of the spec reach the audit log. */
+/* Audits the notice that a rank sends before it opens a source, and returns whether it is one. Only
+ * names of the spec reach the audit log. */
 static bool is_source_read(struct shell *s, const char *site, const struct msg_notice *n)
 {
     char who[AUDIT_WHO_BYTES];
@@ -69,7 +70,8 @@ static bool is_source_read(struct shell *s, const char *site, const struct msg_n
 }
 
 /* ---- notices ---- */
-/* `viaduct run` finds notices in events.jsonl; a visitor has no such file of the run. */
+/* Sends a notice to those visiting sites. `viaduct run` finds notices in events.jsonl; a visitor
+ * has no such file of the run. */
 static void tell_visitors(struct shell *s, unsigned sites, const struct msg_notice *m)
 {
     for (unsigned i = 0; i < s->member_end; i++) {
@@ -82,7 +84,8 @@ static void tell_visitors(struct shell *s, unsigned sites, const struct msg_noti
     }
 }
 
-/* The line has all accepted kinds, because it replaces the spec's line. */
+/* Writes a stop's text with an `accept` line. That has all accepted kinds, because it replaces the
+ * spec's line. */
 static void describe_stop(const struct job_spec *spec, const struct msg_notice *m,
                           char out[TEXT_LIMIT])
 {
@@ -98,7 +101,7 @@ static void describe_stop(const struct job_spec *spec, const struct msg_notice *
     memcpy(out + strlen(out), way_out, (size_t)bytes + 1);
 }
 
-/* A request for a save could store the harm, so the ranks end as after an error. */
+/* Ends the ranks for a notice as after an error: a request for a save could store the harm. */
 static void stop_for(struct shell *s, struct process_id from, const struct msg_notice *m,
                      enum notice_effect effect)
 {
@@ -171,7 +174,7 @@ void shell_tell_cause(struct shell *s, const struct core_action *a, const char *
     tell_visitors(s, 1U << a->u.event.who.site, &m);
 }
 
-/* The core knows neither revocations nor stores. Its text ends with a command. */
+/* Adds revocations and stores, unknown to the core, to its text, which ends with a command. */
 static void describe_need(const struct shell *s, const struct core_action *a, struct msg_notice *m)
 {
     char store[48] = "";
@@ -217,7 +220,8 @@ void shell_own_event(struct shell *s, const struct core_action *a)
 }
 
 /* ---- checkpoints ---- */
-/* The first permanent site's copy. The site that a resume began from may have left the spec. */
+/* Sets the save's path to the first permanent site's copy. The site that a resume began from may
+ * have left the spec. */
 static void find_path(struct shell *s)
 {
     char root[700];

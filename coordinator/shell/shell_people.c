@@ -171,7 +171,7 @@ static int apply(struct caller *c, const struct msg_command *m, const char *who,
     return start_reader(c, argv, err);
 }
 
-/* The name is the value of --remove, or empty. */
+/* Starts `viaduct clean` for a person. The name is the value of --remove, or empty. */
 static int start_clean(struct caller *c, const struct msg_command *m, const char *who,
                        struct err *err)
 {

@@ -19,7 +19,8 @@ static int take_blob(struct shell *s, const void *blob, size_t size, struct err 
     return 0;
 }
 
-/* The layout of an own-loop run has a note for each site, and a resume may change the sites. */
+/* Drops the declaration. The layout of an own-loop run has a note for each site, and a resume may
+ * change the sites. */
 static void forget_declaration(struct shell *s)
 {
     declaration_fini(&s->declaration);

@@ -29,7 +29,8 @@ static const char *supervisor(char out[NAME_BYTES])
     return out;
 }
 
-/* Runs with lanes and recovery runs cannot be taken over. A revoked site has been given up. */
+/* Whether a site could take the run over. Runs with lanes and recovery runs cannot be taken over. A
+ * revoked site has been given up. */
 static bool may_take_over(const struct shell *s, unsigned site)
 {
     const struct job_spec *spec = &s->job.spec;

@@ -38,7 +38,8 @@ void shell_versions_free(struct shell *s)
     s->versions = NULL;
 }
 
-/* With the kept copy of `viaduct apply`, `step` tells the site to keep its own too. */
+/* Sends a notice, and closes the link. With the kept copy of `viaduct apply`, `step` tells the site
+ * to keep its own too. */
 static void turn_away(const struct shell *s, struct link *link, const char *kind)
 {
     struct msg_notice m = {.step = s->versions->facts.now.fallback != 0};
@@ -48,7 +49,7 @@ static void turn_away(const struct shell *s, struct link *link, const char *kind
 }
 
 /* ---- links that do not join ---- */
-/* number 0: the current version. */
+/* Sends a version to a site. number 0: the current version. */
 static void send_version(const struct shell *s, struct link *link, unsigned site, uint64_t number)
 {
     char dir[PATH_MAX];
@@ -150,7 +151,7 @@ static void hear_has(struct shell *s, struct member *me, uint64_t id)
         log_warn(&s->log, "%s", err.text);
 }
 
-/* An agent that names no version has a folder that an earlier release has filled. */
+/* Marks a site as outdated if its agent names no version: an earlier release filled its folder. */
 static void hear_join(struct shell *s, const struct member *me)
 {
     struct err err = ERR_INIT;
@@ -162,8 +163,9 @@ static void hear_join(struct shell *s, const struct member *me)
         log_warn(&s->log, "%s", err.text);
 }
 
-/* A version that has trained may find the training finished without a look at its save. If the
- * run has never made a step, only the trial after an `apply` needs a sign of a training. */
+/* Tells if a new version has not resumed the training. A version that has trained may find the
+ * training finished without a look at its save. If the run has never made a step, only the trial
+ * after an `apply` needs a sign of a training. */
 static void hear_untrained(struct shell *s, struct process_id who, struct msg_notice m)
 {
     const struct version_facts *f = &s->versions->facts;

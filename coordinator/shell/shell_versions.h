@@ -19,20 +19,21 @@ struct shell_versions {
 };
 
 /* ---- shell_versions.c: what the sites have ---- */
-/* After the spec is loaded, and before anything listens. */
+/* Loads the current version. Call it after the spec is loaded, and before anything listens. */
 int shell_versions_open(struct shell *s, struct err *err);
 void shell_versions_free(struct shell *s); /* after the loop */
-/* True: the link is only for versions, or its site has had another number. */
+/* Takes a link that is only for versions, or whose site has had another number. True: it did. */
 bool shell_versions_take(struct shell *s, struct link *link, const struct msg_hello *peer);
-/* Of any member, also before its JOIN. True: the message needs no further handling. */
+/* Handles news of versions from any member, also before its JOIN. True: the message needs no
+ * further handling. */
 bool shell_versions_hear(struct shell *s, struct member *me, enum msg_type type, const void *m);
 
 /* ---- shell_change.c: from a proposal to the first step ---- */
 void shell_change_tick(struct shell *s);
-/* A joined site's disk is full. error: its own words. */
+/* Reports that a joined site's disk is full. error: its own words. */
 void shell_change_no_room(struct shell *s, unsigned site, const char *error);
 void shell_change_checked(struct shell *s, unsigned site, const struct msg_notice *m);
-/* True: the version is on trial, so this error ends neither the run nor a site. */
+/* Fails a version on trial for a rank's error. True: it then ends neither the run nor a site. */
 bool shell_change_fails(struct shell *s, struct process_id who, const char *text);
 void shell_change_hears(struct shell *s, const struct msg_notice *m);
 

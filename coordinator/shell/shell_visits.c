@@ -18,7 +18,7 @@ static void turn_away(struct shell *s, const struct member *me, int code, const 
     link_close(me->link);
 }
 
-/* The first agent, or the first rank, if it is linked with the same key as `me`. */
+/* Returns the first agent, or the first rank, if it is linked with the same key as `me`. */
 static struct member *twin_of(struct shell *s, const struct member *me, enum role role)
 {
     struct process_id who = {.role = (uint8_t)role, .site = me->who.site};
@@ -27,14 +27,14 @@ static struct member *twin_of(struct shell *s, const struct member *me, enum rol
     return twin && strcmp(link_peer_key(twin->link), link_peer_key(me->link)) == 0 ? twin : NULL;
 }
 
-/* The ranks of an unchanged program outlast their connections. */
+/* Whether earlier ranks may live. Those of an unchanged program outlast their connections. */
 static bool has_earlier_ranks(struct shell *s, const struct member *me)
 {
     return twin_of(s, me, ROLE_WORKER) ||
            (s->config.mode == MODE_TORCHRUN && !core_site_has_left(s->core, me->who.site));
 }
 
-/* That machine may wake up, and must not have ranks that count. */
+/* Ends the site's earlier visit: that machine may wake up, and must not have ranks that count. */
 static void end_earlier_visit(struct shell *s, const struct member *me, const struct msg_join *m)
 {
     struct member *agent = twin_of(s, me, ROLE_AGENT);

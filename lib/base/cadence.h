@@ -11,9 +11,9 @@ struct cadence { /* zeroed: at each look */
     uint64_t every_ms, next_ms;
 };
 
-/* Between the heartbeats of a process at a site with that many ranks; at least 1. */
+/* Returns the seconds between a process's heartbeats at a site with that many ranks; at least 1. */
 uint16_t cadence_seconds(unsigned ranks, uint64_t deadline_ms);
-/* The index of the process spreads the heartbeats of a site over the interval. */
+/* Starts the heartbeats of a process. Its index spreads those of a site over the interval. */
 struct cadence cadence_begin(uint16_t seconds, unsigned index, uint64_t now_ms);
 bool cadence_due(struct cadence *c, uint64_t now_ms);
 

@@ -17,7 +17,7 @@ void janitor_close_inherited(int first_fd)
             close(fd);
 }
 
-/* process_fork has blocked all signals. */
+/* Removes the folder when its owner ends or asks. process_fork has blocked all signals. */
 static void watch(const char *path, int pipe_fd)
 {
     char byte;

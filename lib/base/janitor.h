@@ -10,7 +10,7 @@ struct janitor {
     int pipe_fd;
 };
 int janitor_start(struct janitor *j, const char *path, struct err *err);
-/* Returns when the folder is gone. */
+/* Has the janitor remove the folder, and returns when it is gone. */
 void janitor_finish(struct janitor *j);
 
 void janitor_close_inherited(int first_fd);

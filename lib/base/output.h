@@ -20,9 +20,9 @@ struct output_consent {
     uint64_t stream; /* random; each change of the choice draws another */
 };
 struct output_consent output_consent_read(const char *dir); /* a damaged file: OUTPUT_UNASKED */
-/* OUTPUT_DEFAULT replaces no other choice. */
+/* Stores a site's choice about its output. OUTPUT_DEFAULT replaces no other choice. */
 int output_consent_write(const char *dir, enum output_choice choice, struct err *err);
-/* The value of --logs. NULL: OUTPUT_DEFAULT. */
+/* Parses the value of --logs. NULL: OUTPUT_DEFAULT. */
 int output_choice_parse(const char *word, enum output_choice *out, struct err *err);
 
 /* What follows from the choice. Messages and RUN/log store these numbers. */
@@ -45,7 +45,7 @@ struct output_line {
     char text[OUTPUT_LINE_BYTES + 1];
 };
 bool output_line_put(struct writer *w, uint64_t age_ms, const char *text); /* false: no room */
-/* The text becomes one line without control characters. False: the end, or r has turned bad. */
+/* Reads the next line, as one without control characters. False: the end, or r has turned bad. */
 bool output_line_get(struct reader *r, struct output_line *out);
 
 /* ---- at the coordinator, in RUN/log ---- */
@@ -57,9 +57,9 @@ struct output_segment {
     unsigned rank, number;
 };
 bool output_segment_parse(const char *file_name, struct output_segment *out);
-/* False: the rank has no segment. */
+/* Finds the number of a rank's newest segment. False: it has none. */
 bool output_segment_newest(const char *log_dir, const char *site, unsigned rank, unsigned *number);
-/* The TEXT of a stored line; NULL: it is damaged. */
+/* Returns the TEXT of a stored line; NULL: it is damaged. */
 char *output_stored_text(char *line);
 enum output_policy output_policy_read(const char *log_dir, const char *site); /* _POLICIES: none */
 

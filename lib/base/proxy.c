@@ -20,7 +20,7 @@ static bool is_host(const char *text)
     return *text && !text[strspn(text, LETTERS DIGITS ".-_:")];
 }
 
-/* HOST, HOST:PORT, [HOST]:PORT, or an IPv6 address alone. port: "" if the text has none. */
+/* Splits HOST, HOST:PORT, [HOST]:PORT, or an IPv6 address alone. port: "" if the text has none. */
 static bool split(const char *text, size_t size, char host[HOST_BYTES], char port[8])
 {
     const char *end = text + size, *colon = memrchr(text, ':', size);
@@ -170,7 +170,7 @@ static size_t head_size(const char *bytes, size_t size)
     return 0;
 }
 
-/* 0: more bytes must come. */
+/* Returns the status in an answer's first line, 0 if more bytes must come, or ERR_CORRUPT. */
 static int status_of(const char *bytes, size_t size)
 {
     const size_t form = strlen(STATUS_FORM);

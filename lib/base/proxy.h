@@ -26,11 +26,12 @@ const char *proxy_url(void); /* https_proxy, or else HTTPS_PROXY; NULL: neither 
 bool proxy_serves(const char *host_port);
 
 /* ---- pure ---- */
-/* [http://][USER[:PASSWORD]@]HOST[:PORT][/] */
+/* Parses a proxy's URL: [http://][USER[:PASSWORD]@]HOST[:PORT][/] */
 int proxy_parse(const char *url, struct proxy *out, struct err *err);
-/* list: "*", domains, addresses and networks such as 10.0.0.0/8, each with an optional port. */
+/* Whether the list names the host. It has "*", domains, addresses and networks such as 10.0.0.0/8,
+ * each with an optional port. */
 bool proxy_is_excluded(const char *list, const char *host, const char *port);
-/* Returns its bytes; 0: the host cannot stand in a request. */
+/* Writes a CONNECT request, and returns its bytes; 0: the host cannot stand in a request. */
 size_t proxy_request(const struct proxy *p, const char *host, const char *port,
                      char out[PROXY_REQUEST_BYTES]);
 /* Returns the status of the answer, 0 if more bytes must come, or ERR_CORRUPT. */

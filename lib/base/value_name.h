@@ -4,8 +4,8 @@
 
 #define VALUE_NAME_BYTES 64
 
-/* Of ASCII only letters, digits and "_./-", and no control character or line break of Unicode. So
- * the name stands in JSON, labels and terminals as it is. */
+/* Whether a name has, of ASCII, only letters, digits and "_./-", and no control character or line
+ * break of Unicode. So the name stands in JSON, labels and terminals as it is. */
 bool value_name_is_sound(const char *name);
 bool value_name_is_ascii(const char *name);    /* and sound */
 bool value_name_is_reserved(const char *name); /* for Viaduct's own values */

@@ -144,8 +144,8 @@ struct sheet {
     uint32_t counts[ROWS], bins[MAGNITUDE_BINS];
 };
 
-/* No NaN, whose bits may differ, and no subnormal, which a program's CPU may be set to flush. Sums
- * of these values are exact in double precision. */
+/* Fills in the proof's inputs. No NaN, whose bits may differ, and no subnormal, which a program's
+ * CPU may be set to flush. Sums of these values are exact in double precision. */
 static void fill_sheet(struct sheet *t)
 {
     static const float scale[] = {0x1p-24f, 0x1p-25f, 0x1p-26f, 0x1p-27f, 0x1p-28f};
@@ -172,7 +172,7 @@ static void fill_sheet(struct sheet *t)
                                             .skip = 2};
 }
 
-/* In these functions `t` lies on the stream's device, so they only take addresses. */
+/* Runs the sum of lanes. Here and below `t` lies on the stream's device, so only take addresses. */
 static int sums(struct stream *s, struct sheet *t, struct err *err)
 {
     static const struct lane_range nodes[] = {{0, 1}, {1, 2}, {2, 4}};

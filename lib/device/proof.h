@@ -17,9 +17,9 @@ enum proof {
     PROOFS
 };
 int device_prove(struct device *d, enum proof which, struct err *err);
-/* The same, unless this process has just passed or failed that proof on this GPU. */
+/* Does device_prove, unless this process has just passed or failed that proof on this GPU. */
 int device_prove_once(struct device *d, enum proof which, struct err *err);
-/* For other proofs: waits for the stream, at most VIADUCT_GPU_PROOF_TIMEOUT seconds. After a hang
+/* Waits for the stream of another proof, at most VIADUCT_GPU_PROOF_TIMEOUT seconds. After a hang
  * the device is abandoned. `what` names the work. */
 int proof_wait(struct stream *s, const char *what, struct err *err);
 
@@ -28,7 +28,7 @@ int proof_wait(struct stream *s, const char *what, struct err *err);
 struct proof_clock {
     uint64_t passed_ms, passed_step;
 };
-/* Call it in each step. */
+/* Whether it is time to repeat the proof. Call it in each step. */
 bool proof_due(struct proof_clock *c, uint64_t step, bool is_last);
 /* Takes the code of a repeated proof. ERR_CORRUPT: the job must end, because committed steps may be
  * wrong. ERR_ABORTED: only the process must. A lack of memory is no error. */

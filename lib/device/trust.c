@@ -75,7 +75,7 @@ static struct {
     char fallback[sizeof((struct err *)NULL)->text];
 } self = {.lock = PTHREAD_MUTEX_INITIALIZER};
 
-/* A requeued job must not distrust the GPUs of other nodes. */
+/* Writes the record's path, with the host: a requeued job must not distrust other nodes' GPUs. */
 static void path_of(const char *run_path, const char *site, int64_t rank, char out[PATH_BYTES])
 {
     char host[80] = "";
@@ -84,7 +84,7 @@ static void path_of(const char *run_path, const char *site, int64_t rank, char o
              host);
 }
 
-/* One line: failures, proved, first step, cause. A damaged file only costs another attempt. */
+/* Reads the line of failures, proved, first step and cause. Damage only costs another attempt. */
 static struct trust_record read_record(const char *path, time_t *written)
 {
     struct trust_record r = {.first_step = -1};
@@ -109,8 +109,8 @@ static struct trust_record read_record(const char *path, time_t *written)
     return r;
 }
 
-/* A failure to write is not reported: the worker then lacks only this protection, and a run
- * directory that takes no files ends the run anyway. */
+/* Writes the record, or removes an empty one. A failure to write is not reported: the worker then
+ * lacks only this protection, and a run directory that takes no files ends the run anyway. */
 static void write_record(bool succeeded)
 {
     const struct trust_record *r = &self.trust.record;
@@ -165,7 +165,7 @@ void gpu_trust_step(uint64_t step)
     pthread_mutex_unlock(&self.lock);
 }
 
-/* The first call names the cause. Later ones report its consequences. */
+/* Records a failure. The first call names the cause. Later ones report its consequences. */
 void gpu_trust_blame(enum gpu_trust level, const char *cause)
 {
     struct trust_record *r = &self.trust.record;

@@ -38,7 +38,7 @@ struct trust {
     bool repeats; /* it began at the same step as the last start, whose steps were thus lost */
 };
 void trust_begin(struct trust *t, const struct trust_record *found);
-/* At the beginning of each step. True: the record has changed. */
+/* Counts a step, at its beginning. True: the record has changed. */
 bool trust_step(struct trust *t, uint64_t step, uint64_t now_ms);
 void trust_end(struct trust *t);
 
@@ -48,14 +48,14 @@ void trust_end(struct trust *t);
 enum gpu_trust gpu_trust_begin(const char *run_path, const char *site, int64_t rank,
                                struct err *why);
 void gpu_trust_step(uint64_t step);
-/* This start fails. The next one uses at most `level`, and can name the cause. */
+/* Records that this start fails. The next one uses at most `level`, and can name the cause. */
 void gpu_trust_blame(enum gpu_trust level, const char *cause);
-/* The worker ends gracefully, or for a reason that is not the GPU's. */
+/* Records that the worker ends gracefully, or for a reason that is not the GPU's. */
 void gpu_trust_end(void);
-/* The cause of the last start's failure, or "". */
+/* Returns the cause of the last start's failure, or "". */
 const char *gpu_trust_last_cause(void);
 
-/* A step down that was decided before the worker joined, kept until it can tell the user. The last
+/* Keeps a step down that was decided before the worker joined, until it can tell the user. The last
  * one counts. gpu_fallback returns NULL if there was none. */
 void gpu_fall_back(const char *format, ...) __attribute__((format(printf, 1, 2)));
 const char *gpu_fallback(void);

@@ -12,7 +12,7 @@
 
 struct buffer;
 struct buffer *buffer_new(size_t bytes); /* NULL: no memory. The caller holds it. */
-/* A buffer over the memory of `owner`, who gets it back at the last release. NULL: no memory. */
+/* Wraps the memory of `owner`, who gets it back at the buffer's last release. NULL: no memory. */
 struct buffer *buffer_borrow(uint8_t *data, size_t bytes,
                              void (*give_back)(void *owner, const uint8_t *data), void *owner);
 uint8_t *buffer_data(struct buffer *b); /* at a multiple of 64 */

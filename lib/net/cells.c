@@ -44,8 +44,8 @@ static size_t offset_of(unsigned index)
     return CELLS_FLAG_BYTES + index * CELL_BYTES;
 }
 
-/* A forked child, such as a worker of a data loader, gets no mapping. A core dump would allocate
- * all unused cells. */
+/* Maps a file of cells. A forked child, such as a worker of a data loader, gets no mapping. A core
+ * dump would allocate all unused cells. */
 static uint8_t *map(int fd, int access)
 {
     void *memory = mmap(NULL, CELLS_FILE_BYTES, access, MAP_SHARED, fd, 0);
@@ -65,7 +65,8 @@ bool cells_hold(unsigned cell, size_t size)
 }
 
 /* ---- the sender ---- */
-/* Each page is allocated before its first use, because a page fault can fail only with SIGBUS. */
+/* Makes a sealed file in memory, or returns -1. Each page is allocated before its first use,
+ * because a page fault can fail only with SIGBUS. */
 static int new_file(void)
 {
     struct rlimit limit; /* a file above it would raise SIGXFSZ */
@@ -133,7 +134,8 @@ static bool back(struct cells_out *c, unsigned index, size_t size)
     return size <= c->backed_bytes[index];
 }
 
-/* The first cells are probably in the cache, and the last ones can then be trimmed. */
+/* Returns the first free cell, from 1 on, or 0. The first cells are probably in the cache, and the
+ * last ones can then be trimmed. */
 unsigned cells_out_find(struct cells_out *c, size_t size)
 {
     CHECK(size > 0 && size <= CELL_BYTES);
@@ -156,7 +158,7 @@ void cells_out_fill(struct cells_out *c, unsigned cell, const void *payload, siz
     atomic_store(&flags_of(c->memory)->busy[cell - 1], 1);
 }
 
-/* False: the cell keeps its memory. */
+/* Gives a cell's memory back. False: the cell keeps it. */
 static bool empty(struct cells_out *c, unsigned index)
 {
     return !is_busy(c, index) &&
@@ -189,8 +191,9 @@ void cells_out_free(struct cells_out *c)
 }
 
 /* ---- the receiver ---- */
-/* A file that shrinks, or that lacks a huge page, would end its reader with SIGBUS. The seals come
- * first: only files in memory have any, and then the size is final. */
+/* Whether a peer's file may be mapped. One that shrinks, or that lacks a huge page, would end its
+ * reader with SIGBUS. The seals come first: only files in memory have any, and then the size is
+ * final. */
 static bool is_safe(int fd)
 {
     struct stat file;

@@ -42,15 +42,15 @@ int cells_out_descriptor(const struct cells_out *c);
 unsigned cells_out_find(struct cells_out *c, size_t size); /* a free cell for it, or 0 */
 void cells_out_fill(struct cells_out *c, unsigned cell, const void *payload, size_t size);
 void cells_out_trim(struct cells_out *c); /* as buffer_trim */
-/* NULL is none. Busy cells stay as they are, for as long as the receiver uses them. */
+/* Frees the cells; NULL is none. Busy ones stay as they are, as long as the receiver uses them. */
 void cells_out_free(struct cells_out *c);
 
 /* ---- the receiver, which trusts nothing of the sender ---- */
 struct cells_in;
 struct cells_in *cells_in_map(int fd); /* NULL: it is no such file, or is refused. Closes fd. */
 bool cells_hold(unsigned cell, size_t size); /* whether a frame may name these */
-/* The cell is busy until the buffer's last release, in any thread. Its bytes are read-only, and a
- * faulty sender can still change them: copy what you check. NULL: no memory. */
+/* Returns a buffer over a cell, which is busy until the last release, in any thread. Its bytes are
+ * read-only, and a faulty sender can still change them: copy what you check. NULL: no memory. */
 struct buffer *cells_in_take(struct cells_in *c, unsigned cell, size_t size);
 void cells_in_release(struct cells_in *c); /* NULL is none. Its buffers stay valid. */
 

@@ -41,7 +41,8 @@ int forward_resolve(const char *host_port, bool listens, struct addrinfo **out, 
     return rc == 0 ? 0 : err_set(err, ERR_TEMPORARY, "%s: %s", host_port, gai_strerror(rc));
 }
 
-/* A link's own choice of congestion control ends at this host, so each leg makes its own. */
+/* Sets a leg's TCP options. A link's own choice of congestion control ends at this host, so each
+ * leg makes its own. */
 static void tune(int fd)
 {
     int one = 1, idle = 10, every = 5, silent = SILENT_MS;
@@ -87,7 +88,7 @@ struct way {
     char piece[PIECE_BYTES];
 };
 
-/* false: the connection is broken. */
+/* Moves one piece in one direction. False: the connection is broken. */
 static bool move(struct way *w)
 {
     if (w->at == w->end && !w->over) {
@@ -109,7 +110,7 @@ static bool move(struct way *w)
     return true;
 }
 
-/* Reads only what it can hand on: who is slow is slow for the other end too. */
+/* Relays both ways. It reads only what it can hand on, so a slow end slows the other too. */
 static void pass_on(int a, int b)
 {
     struct way *w = calloc(2, sizeof *w);
@@ -186,7 +187,7 @@ static bool start_thread(struct caller *c)
     return rc == 0;
 }
 
-/* A caller that is refused dials again. */
+/* Starts a thread for a caller, if there is room. One that is refused dials again. */
 static void on_caller(void *arg, int fd)
 {
     const struct forward *f = arg;

@@ -17,7 +17,7 @@ bool link_peer_has_expired(const struct link *link)
     return !link->local && link->peer_key.until_s < time(NULL);
 }
 
-/* Temporary, because the agent of that site renews it. */
+/* Refuses an expired certificate. The error is temporary, because that site's agent renews it. */
 int link_check_expiry(const struct link *link, struct err *err)
 {
     unsigned role = link->peer.who.role;
@@ -44,7 +44,8 @@ const char *link_peer_node_key(const struct link *link)
     return link->peer_key.of_node;
 }
 
-/* What is queued for a revoked peer is dropped. The peer learns the cause when it dials again. */
+/* Takes a new list, and ends the links of revoked peers. What is queued for one is dropped. It
+ * learns the cause when it dials again. */
 void loop_set_access(struct loop *l, struct access *list)
 {
     access_free(loop_access(l));

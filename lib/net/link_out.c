@@ -72,7 +72,7 @@ static struct iovec vector_of(const void *data, size_t size)
     return (struct iovec){(void *)(uintptr_t)data, size}; /* it is only read */
 }
 
-/* Returns how much of the frame the connection has taken, or an error. The padding is left. */
+/* Writes a frame without its padding. Returns how much the connection has taken, or an error. */
 static ssize_t write_directly(struct link *link, const struct front *front,
                               const struct bytes *payload, unsigned pieces, struct err *err)
 {

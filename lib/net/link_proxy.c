@@ -50,7 +50,7 @@ int link_proxy_prepare(struct link *link, struct address *to, struct err *err)
     return link->proxy_refused ? (err->code = ERR_TEMPORARY) : 0;
 }
 
-/* Never ERR_DENIED, which would mean that the run has refused this site. */
+/* Explains a proxy's status. Never ERR_DENIED, which would mean that the run refused this site. */
 static int refusal(struct link *link, int status, struct err *err)
 {
     link->proxy_refused = status < 500;

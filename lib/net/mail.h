@@ -61,7 +61,7 @@ void code_mail(struct codec *c, struct msg_mail *m);
 unsigned mail_world_size(const struct mail_world *w);
 int mail_site_of(const struct mail_world *w, unsigned rank); /* -1: there is no such rank */
 
-/* Bytes of a server's memory that a message takes. */
+/* Returns the bytes of a server's memory that a message takes. */
 static inline uint64_t mail_cost(size_t body_bytes, unsigned to_count)
 {
     return body_bytes + 160 + 32ull * to_count;

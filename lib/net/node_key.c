@@ -142,7 +142,8 @@ static void on_closed(void *arg, struct link *link, const struct err *why)
         k->is.failed(k->is.arg, link, k->why.code ? &k->why : why);
 }
 
-/* By the wall clock, which jumps when the machine wakes up. A cleaner of /tmp may take the key. */
+/* Whether to ask for a certificate now. It goes by the wall clock, which jumps when the machine
+ * wakes up. A cleaner of /tmp may take the key. */
 bool node_key_is_due(struct node_key *k)
 {
     char path[PATH_MAX];
@@ -160,7 +161,7 @@ bool node_key_is_due(struct node_key *k)
     return !k->ready || llabs(time(NULL) - k->answered_s) >= k->again_s || access(path, F_OK) < 0;
 }
 
-/* Named after the folder's key, so that the successor of a revoked one admits new keys. */
+/* Names the place after the folder's key, so that a revoked one's successor admits new keys. */
 static void choose_place(struct node_key *k, const struct rundir *run)
 {
     char tls[PATH_MAX];
@@ -170,7 +171,8 @@ static void choose_place(struct node_key *k, const struct rundir *run)
              IDENTITY_PREFIX_END);
 }
 
-/* Reads the folder each time: a takeover changes the authority and the site's number. */
+/* Dials the coordinator for a certificate. It reads the folder each time: a takeover changes the
+ * authority and the site's number. */
 int node_key_ask(struct node_key *k, const char *address, struct err *err)
 {
     static const struct link_ops ops = {on_opened, on_message, on_closed};

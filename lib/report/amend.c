@@ -25,7 +25,7 @@ int report_amend(const char *run_dir, json_t *all, struct err *err)
     return 0;
 }
 
-/* sample: the end of its line, with the old digit. */
+/* Sets the last digit of a sample. sample: the end of its line, with the old digit. */
 static void set_sample(char *text, const char *sample, char digit)
 {
     char *at = strstr(text, sample);

@@ -48,7 +48,8 @@ static void point_join(struct point *p, const struct point *next)
         mean_join(&p->value[k], next->value[k]);
 }
 
-/* before: NULL for the first line, whose time has the start of the processes in it. */
+/* Makes a point of a line. before: NULL for the first line, whose time has the start of the
+ * processes in it. */
 static void point_of(const struct metric *m, const struct point *before, struct point *p)
 {
     /* With local steps a line has the times of a round. When the file begins later, nobody knows

@@ -37,7 +37,7 @@ struct curves {
     unsigned count;
     struct point point[POINTS];
 };
-/* The caller frees them. keep: the cache gets what was read. */
+/* Reads a run's curves, which the caller frees. keep: the cache gets what was read. */
 struct curves *curves_read(const char *run_dir, bool keep);
 static inline struct so_far curves_so_far(const struct curves *c)
 {
@@ -47,7 +47,7 @@ static inline struct so_far curves_so_far(const struct curves *c)
 /* ---- cache.c: files in RUN/state that may be missing, old or torn ---- */
 void *cache_read(const char *run_dir, const char *name, size_t *size); /* malloc; NULL: none */
 void cache_write(const char *run_dir, const char *name, const void *bytes, size_t size);
-/* Of the bytes before `end`. Lines have their times, so it tells a line that was replaced. */
+/* Hashes the bytes before `end`. Lines have their times, so it tells a line that was replaced. */
 uint64_t cache_sum(FILE *f, long end);
 bool cache_fits(FILE *f, long end, uint64_t sum);
 

@@ -28,7 +28,8 @@ bool event_is_warning(const char *kind)
     return strncmp(kind, "store ", 6) == 0;
 }
 
-/* Before the first step, the relay tells how far a site with `via: ssh` has come. */
+/* Whether a site with `via: ssh` is being prepared. Before the first step, the relay tells how far
+ * it has come. */
 static bool is_being_prepared(const char *run_dir, const char *who, json_int_t step)
 {
     char site[64], path[PATH_MAX + 128];
@@ -38,7 +39,7 @@ static bool is_being_prepared(const char *run_dir, const char *who, json_int_t s
     return access(path, F_OK) == 0;
 }
 
-/* False: the event is not for the terminal. */
+/* Writes an event as a line. False: it is not for the terminal. */
 static bool event_line(const char *run_dir, json_t *event, char *out, size_t size)
 {
     const char *kind = "", *who = "", *text = "";

@@ -22,7 +22,7 @@ static FILE *open_in(const char *run_dir, const char *name)
     return fopen(path, "re");
 }
 
-/* Empty for all other events. */
+/* Returns the steps that a rollback or a dropped round undoes. Empty for all other events. */
 static struct span span_of(json_t *event, uint64_t round_steps)
 {
     const char *kind = "", *text = "";
@@ -39,7 +39,7 @@ static struct span span_of(json_t *event, uint64_t round_steps)
     return s;
 }
 
-/* Returns how many are left. */
+/* Drops the spans whose steps the event repeats. Returns how many are left. */
 static size_t drop_repeated(json_t *event, struct span *spans, size_t count)
 {
     const char *name = "";

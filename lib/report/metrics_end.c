@@ -19,8 +19,8 @@ static bool is_at_most(const char *line, uint64_t step, struct metric *m)
     return !later && metric_read(line, m) && m->step <= step;
 }
 
-/* In a window of the file, whose first line is whole only at the file's beginning. Returns the end
- * of the line; 0: none. */
+/* Finds the last line up to that step in a window of the file, whose first line is whole only at
+ * the file's beginning. Returns the end of the line; 0: none. */
 static long find_in(char *window, long size, bool is_first, uint64_t step, struct metric *m,
                     struct metric_values *values)
 {

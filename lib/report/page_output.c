@@ -33,8 +33,8 @@ static void keep_row(void *arg, const char *text)
         (void)snprintf(t->line[t->count++ % LINES_SHOWN], ROW_BYTES, "%.*s", length, text);
 }
 
-/* The agent masks the file only some time after a write. A secret may begin before the tail, or
- * be half written. */
+/* Reads and masks a file's last lines. The agent masks the file only some time after a write. A
+ * secret may begin before the tail, or be half written. */
 static void read_tail(int fd, size_t file_bytes, const struct secrets *masks, struct tail *t)
 {
     const size_t from = file_bytes - MIN(file_bytes, (size_t)TAIL_BYTES),
@@ -91,7 +91,7 @@ static void read_segment(const char *path, struct tail *t)
         (void)fclose(f);
 }
 
-/* What a joined site has sent. False: nothing since own_s, when the site last ran here. */
+/* Reads what a joined site has sent. False: nothing since own_s, when the site last ran here. */
 static bool read_sent(const char *run_dir, const char *site, unsigned index, time_t own_s,
                       struct tail *t)
 {
@@ -135,7 +135,7 @@ static void add_rank(json_t *all, const char *run_dir, const struct secrets *mas
     free(t);
 }
 
-/* A resume can move a joined site to this machine. */
+/* Whether the site last ran on this machine, to which a resume can move a joined site. */
 static bool ran_here_last(const char *log_dir, const char *site)
 {
     char path[PATH_MAX + 128];
@@ -147,7 +147,8 @@ static bool ran_here_last(const char *log_dir, const char *site)
     return stat(path, &joined) == 0 && here.st_mtime > joined.st_mtime;
 }
 
-/* A joined site may keep its output. Its earlier lines would then look like its last ones. */
+/* Adds the output of a site's first rank, or why it is withheld. A joined site may keep its output.
+ * Its earlier lines would then look like its last ones. */
 static void add_site(json_t *all, const char *run_dir, const struct secrets *masks,
                      const char *site)
 {
@@ -161,7 +162,7 @@ static void add_site(json_t *all, const char *run_dir, const struct secrets *mas
                                              "withheld", output_policy_cause(policy)));
 }
 
-/* The rank that has died last, unless it is the first of its site. */
+/* Adds the output of the rank that has died last, unless it is the first of its site. */
 static void add_dead_rank(json_t *all, const char *run_dir, const struct secrets *masks,
                           const json_t *restarts)
 {

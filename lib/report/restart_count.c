@@ -11,7 +11,7 @@ static const char *who_of(const json_t *entry)
     return who ? who : "";
 }
 
-/* A name is "ROLE SITE/INDEX", or "coordinator". */
+/* Whether two names are of one site. A name is "ROLE SITE/INDEX", or "coordinator". */
 static bool is_same_site(const char *one, const char *other)
 {
     const char *site = strchr(one, ' ');

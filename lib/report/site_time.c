@@ -47,7 +47,7 @@ static off_t count_rows(int fd)
                : (st.st_size - HEAD_BYTES) / (off_t)sizeof(struct row);
 }
 
-/* The last of so many rows. */
+/* Reads the last of so many rows. */
 static struct row row_at(int fd, off_t count)
 {
     struct row r;
@@ -61,7 +61,7 @@ static double present_s(int fd)
     return pread(fd, &seconds, sizeof seconds, 0) == sizeof seconds ? seconds : 0;
 }
 
-/* Returns the number of rows that stay. */
+/* Removes the rows after that step. Returns the number of rows that stay. */
 static off_t cut(int fd, uint64_t step)
 {
     off_t low = 0, high = count_rows(fd);
@@ -88,8 +88,8 @@ void site_time_add_presence(const char *run_dir, const char *site, double second
     close(fd);
 }
 
-/* Times get lost while the coordinator restarts, or if the steps are very fast. Such steps count as
- * the faster of their neighbours. */
+/* Appends the times of steps to a site's book. Times get lost while the coordinator restarts, or if
+ * the steps are very fast. Such steps count as the faster of their neighbours. */
 void site_time_add_steps(const char *run_dir, const char *site, uint32_t start,
                          const struct timed_step *steps, unsigned count)
 {
@@ -136,8 +136,8 @@ static FILE *open_periods(const char *run_dir, const char *site, const char *suf
     return fopen(path, "re");
 }
 
-/* In which Viaduct has held a machine for the site. SITE.held has a line "BEGIN END" for each
- * period that is over, and SITE.since the beginning of an open one. */
+/* Returns how long Viaduct has held a machine for the site. SITE.held has a line "BEGIN END" for
+ * each period that is over, and SITE.since the beginning of an open one. */
 static double held_s(const char *run_dir, const char *site)
 {
     char line[80], *rest = NULL;

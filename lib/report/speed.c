@@ -3,7 +3,7 @@
 
 #include "lib/report/whole.h"
 
-/* A report of an earlier release has no rate_seconds. */
+/* Returns a report's samples and their seconds. One of an earlier release has no rate_seconds. */
 struct speed speed_of(const json_t *report)
 {
     const json_t *span = json_object_get(report, "rate_seconds");

@@ -4,7 +4,7 @@
 #include "lib/base/base.h"
 #include "lib/report/whole.h"
 
-/* Of a part that was not measured, `now` is NAN. */
+/* Returns the weighted mean of `now` and an earlier value. `now` is NAN if it was not measured. */
 static double mix(double now, const json_t *before, const char *key, double share)
 {
     return now + (json_number_value(json_object_get(before, key)) - now) * share;

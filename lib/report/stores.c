@@ -124,7 +124,7 @@ void report_add_stores(const char *run_dir, json_t *all)
     json_object_update_new(c, json_loads(text, 0, NULL));
 }
 
-/* A member of the report's `checkpoint`, or NULL. The caller owns it. */
+/* Returns a member of the report's `checkpoint`, or NULL. The caller owns it. */
 static json_t *of_checkpoint(const char *run_dir, const char *key)
 {
     char path[PATH_MAX + 32];
@@ -189,7 +189,8 @@ void report_upload_failed(const char *run_dir)
     (void)report_amend(run_dir, all, &(struct err)ERR_INIT);
 }
 
-/* A start clears the errors of the stores before they have anything. */
+/* Marks a run whose upload failed as completed, once all stores have a copy. A start clears the
+ * errors of the stores before they have anything. */
 static void complete_if_uploaded(const char *run_dir, json_t *all)
 {
     struct store_status s;

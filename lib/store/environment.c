@@ -51,7 +51,7 @@ static bool begins(const char *text, const char *start)
     return strncmp(text, start, strlen(start)) == 0;
 }
 
-/* These would log credentials, change the output, or hide files from a call. */
+/* Whether a variable would make rclone log credentials, change its output, or hide files. */
 static bool is_dropped(const char *variable)
 {
     static const char *const starts[] = {
@@ -112,7 +112,7 @@ static void mask_variables(char *line)
     }
 }
 
-/* A URL may have a password before its host, and a signature in its query. */
+/* Cuts from each URL the user, which may have a password, and the query, which may be signed. */
 static void cut_urls(char *line)
 {
     for (char *url = line; (url = strstr(url, "://"));) {

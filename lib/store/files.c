@@ -18,7 +18,7 @@ void store_files_fini(struct store_files *files)
     *files = (struct store_files){0};
 }
 
-/* The name is the first member. */
+/* Compares by the name, which is the first member. */
 static int by_name(const void *a, const void *b)
 {
     return strcmp(a, b);
@@ -92,7 +92,7 @@ static bool take_name(struct store_file *f, const char *name, size_t length)
     return !strstr(framed, "//") && !strstr(framed, "/./") && !strstr(framed, "/../");
 }
 
-/* These two return where the name begins. NULL: the line has another form. */
+/* Reads a line's size. It and the next return where the name begins, or NULL for another form. */
 static const char *take_size(const char *line, struct store_file *f)
 {
     size_t digits = strspn(line, "0123456789");

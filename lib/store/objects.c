@@ -92,7 +92,7 @@ int store_touch(const char *address, struct err *err)
     return rclone_run(&call, err);
 }
 
-/* The call has --files-from-raw=-. */
+/* Runs a call that has --files-from-raw=- on these files. */
 static int run_on(struct rclone_call *call, const struct store_files *files, struct err *err)
 {
     char *names = malloc((size_t)files->count * STORE_NAME_BYTES + 1);
@@ -127,7 +127,7 @@ int store_read_all(const char *address, const struct store_files *files, size_t 
     return 0;
 }
 
-/* Without rclone's own pass for MD5, because a comparison of SHA-256 follows each copy. */
+/* Copies files up or down, without rclone's pass for MD5: a comparison of SHA-256 follows. */
 static int copy(const char *dir, const char *address, bool up, const struct store_files *files,
                 struct err *err)
 {

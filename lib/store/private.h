@@ -5,15 +5,15 @@
 #include "lib/store/store.h"
 
 #define REMOTE_BYTES (STORE_ADDRESS_BYTES + 32)
-/* The address in rclone's notation. */
+/* Writes the address in rclone's notation. */
 int store_remote(const char *address, char out[REMOTE_BYTES], struct err *err);
 
 /* Decodes lines "SHA256  NAME" as store_files_parse does. */
 int store_hashes_parse(const char *text, struct store_files *out, struct err *err);
 
-/* The caller's environment, with defaults for rclone. One block of malloc; NULL: no memory. */
+/* Returns the caller's environment with rclone's defaults, in one block of malloc; or NULL. */
 char **rclone_environment(const char *address);
-/* The cause in rclone's log, without credentials. It changes `log`. */
+/* Returns the cause in rclone's log, without credentials. It changes `log`. */
 const char *rclone_cause(char *log);
 
 struct rclone_call {

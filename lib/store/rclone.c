@@ -56,7 +56,8 @@ void store_yield_until(const char *path)
     (void)snprintf(yield_path, sizeof yield_path, "%s", path);
 }
 
-/* With autogroups, only a session's own value counts against other sessions. */
+/* Lowers this process's priority for CPU and disk. With autogroups, only a session's own value
+ * counts against other sessions. */
 static void yield(void)
 {
     const char digits[] = {'0' + NICE / 10, '0' + NICE % 10};
@@ -114,7 +115,7 @@ static int start(const struct rclone_call *call, struct child *c, struct err *er
     return rc;
 }
 
-/* Keeps the end of the log. */
+/* Reads more of rclone's log, and keeps only its end. */
 static void read_log(struct child *c)
 {
     if (c->log_bytes > LOG_BYTES * 3 / 4) {
@@ -172,7 +173,8 @@ static int follow(struct rclone_call *call, struct child *c, struct err *err)
     return 0;
 }
 
-/* By the names of S3, Azure and Google. The status 403 alone may also mean a quota. */
+/* Whether the cause is a refusal of credentials, by the names of S3, Azure and Google. The status
+ * 403 alone may also mean a quota. */
 static bool refuses_credentials(const char *cause)
 {
     static const char *const names[] = {"InvalidAccessKeyId",

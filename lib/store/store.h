@@ -28,9 +28,9 @@
 /* ---- address.c ---- */
 /* Whether it is meant as an address, also a bad one. Such a text must never become a local path. */
 bool store_is_address(const char *text);
-/* The error never repeats the text, which may contain credentials. */
+/* Checks an address. The error never repeats the text, which may contain credentials. */
 int store_check_address(const char *text, struct err *err);
-/* ADDRESS/NAME. name "": the address without slashes at its end. */
+/* Writes ADDRESS/NAME. name "": the address without slashes at its end. */
 int store_join(const char *address, const char *name, char out[STORE_ADDRESS_BYTES],
                struct err *err);
 
@@ -49,38 +49,39 @@ struct store_files {
 };
 void store_files_fini(struct store_files *files);
 struct store_file *store_files_find(const struct store_files *files, const char *name);
-/* The part of the list whose names begin so. It owns nothing. */
+/* Returns the part of the list whose names begin so. It owns nothing. */
 struct store_files store_files_beginning(const struct store_files *files, const char *start);
-/* An empty list with zeroed entries, which the caller fills. */
+/* Returns an empty list with zeroed entries, which the caller fills. */
 struct store_files store_files_with_room(uint32_t capacity);
 /* Decodes lines "SIZE;NAME". It leaves out names that are unsafe below a local folder. */
 int store_files_parse(const char *text, struct store_files *out, struct err *err);
-/* The files in and below a local folder, without hashes. It follows symbolic links. */
+/* Lists the files in and below a local folder, without hashes. It follows symbolic links. */
 int store_files_of(const char *dir, struct store_files *out, struct err *err);
-/* Reads those that have no hash yet. */
+/* Hashes the local files that have no hash yet. */
 int store_files_hash(const char *dir, struct store_files *files, struct err *err);
 
 /* ---- rclone.c ---- */
 int store_check_tool(struct err *err);
 /* rclone 1.54 has `hashsum --download`. 1.62 finds the credentials of Azure and of Google. */
 enum { RCLONE_MINOR_OLDEST = 54, RCLONE_MINOR_FOR_ALL = 62 };
-/* The calls of this process get a low priority for as long as that file does not exist. */
+/* Gives the calls of this process a low priority for as long as that file does not exist. */
 void store_yield_until(const char *path);
-/* Of each further call of this process, besides the time for its bytes. 0: the default. */
+/* Limits each further call of this process, besides the time for its bytes. 0: the default. */
 void store_set_deadline(uint64_t limit_ms);
 
 /* ---- objects.c ---- */
-/* All files below a folder, without hashes. A folder that does not exist has none. */
+/* Lists all files below a folder, without hashes. A folder that does not exist has none. */
 int store_list(const char *address, struct store_files *out, struct err *err);
-/* ERR_NOT_FOUND without the bucket, or without the folder in a store that has real folders. */
+/* Checks that an address exists. ERR_NOT_FOUND without the bucket, or without the folder in a store
+ * that has real folders. */
 int store_check_exists(const char *address, struct err *err);
-/* One small file. *out: malloc, with a NUL past the end. An empty file counts as missing. */
+/* Reads one small file. *out: malloc, with a NUL past the end. An empty file counts as missing. */
 int store_read(const char *address, size_t max_bytes, void **out, size_t *size_bytes,
                struct err *err);
-/* The same for the first bytes of a file of any size. */
+/* Reads the first bytes of a file of any size, in the same way. */
 int store_read_head(const char *address, size_t max_bytes, void **out, size_t *size_bytes,
                     struct err *err);
-/* Those of these files that exist, one after the other in any order. *out: malloc, or NULL. */
+/* Reads those of these files that exist, joined in any order. *out: malloc, or NULL. */
 int store_read_all(const char *address, const struct store_files *files, size_t max_bytes,
                    char **out, size_t *size_bytes, struct err *err);
 /* Replaces one small file, and reads it back. */

@@ -61,7 +61,8 @@ static void rig_close(struct rig *r)
     device_close(r->cpu);
 }
 
-/* Biases begin as zeros and scales as ones, which would hide a kernel that ignores them. */
+/* Gives both engines the same weights, with noise on the vectors. Biases begin as zeros and scales
+ * as ones, which would hide a kernel that ignores them. */
 static int set_weights(const struct rig *r, uint32_t seed, struct err *err)
 {
     const struct layout *l = r->p->layout;
@@ -79,7 +80,8 @@ static int set_weights(const struct rig *r, uint32_t seed, struct err *err)
     return engine_set_weights(r->on_cpu, r->weights, err);
 }
 
-/* The engine runs its first lane directly, and replays a CUDA graph for the later ones. */
+/* Runs one lane on the GPU. The engine runs its first lane directly, and replays a CUDA graph for
+ * the later ones. */
 static int lane_on_gpu(const struct rig *r, struct lane_metrics *out, struct err *err)
 {
     struct stream *s = engine_stream(r->on_gpu, 0);
@@ -90,7 +92,7 @@ static int lane_on_gpu(const struct rig *r, struct lane_metrics *out, struct err
     return engine_lane_end(r->on_gpu, 0, out, err);
 }
 
-/* other: NULL for zeros. */
+/* Returns the Euclidean distance between two values of a tensor. other: NULL for zeros. */
 static double distance(const struct tensor_desc *t, const float *x, const float *other)
 {
     double squares = 0;

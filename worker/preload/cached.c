@@ -23,7 +23,7 @@ void refresh_parent(struct name name)
     errno = before;
 }
 
-/* Without a server there is nothing to wait for, so its errors do not count. */
+/* Sends a request. Without a server there is nothing to wait for, so its errors do not count. */
 static void tell(const char *verb, uint64_t inode)
 {
     int before = errno;

@@ -10,7 +10,7 @@ bool board_has(enum board_word index);
  * mounted the folder at a second path. */
 const char *path_in_folder(char *path);
 
-/* Returns when that name is as the last call between the sites has left it. It keeps errno. */
+/* Waits until that name is as the last call between the sites has left it. It keeps errno. */
 void before_look(int at, const char *path);
 
 /* make_own takes each name for one in the working folder. This covers a descriptor of a folder. */

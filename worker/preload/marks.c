@@ -7,7 +7,8 @@
 
 #define MOVED "/.moved"
 
-/* Other files are in no version, and a mark for each result would fill the run directory. */
+/* Whether the path has a suffix of code or configuration. Other files are in no version, and a mark
+ * for each result would fill the run directory. */
 static bool may_be_in_version(const char *path)
 {
     static const char *const suffixes[] = {".py",  ".sh",  ".yaml", ".yml",     ".json", ".toml",
@@ -19,7 +20,7 @@ static bool may_be_in_version(const char *path)
     return false;
 }
 
-/* The open fails for a path whose folder holds no file of the version. */
+/* Creates or renews a path's mark. That fails if its folder holds no file of the version. */
 static bool touch(const char *path, const char *end)
 {
     SCRATCH mark = scratch_new();
@@ -39,7 +40,7 @@ static bool mark_file(const char *path)
     return path && marks_folder() && may_be_in_version(path) && touch(path, "");
 }
 
-/* The link lets the rank's parent renew the mark until the file is closed. */
+/* Marks a file, and makes a link that lets the rank's parent renew the mark until it is closed. */
 void mark_open(const char *path)
 {
     SCRATCH link = mark_file(path) && opened_folder() ? scratch_new() : NULL;

@@ -56,7 +56,7 @@ static bool send_names(int connection, const char *path, struct dirent **entries
     return shutdown(connection, SHUT_WR) == 0;
 }
 
-/* Each swap brings one entry to its place. So even a wrong answer loses no entry. */
+/* Sorts entries by swaps that each bring one to its place. So even a wrong answer loses none. */
 static void move_to_places(struct dirent **entries, uint32_t *places, size_t count)
 {
     for (size_t i = 0; i < count; i++) {
@@ -170,7 +170,7 @@ static size_t entry_bytes(const struct dirent *entry)
     return (offsetof(struct dirent, d_name) + strlen(entry->d_name) + 8) & ~(size_t)7;
 }
 
-/* Returns 0 or the error. */
+/* Reads and sorts a whole folder. Returns 0 or the error. */
 static int load(struct listing *l, entry_reader read_entry)
 {
     size_t bytes = 0, count = 0;

@@ -12,7 +12,7 @@
 
 enum verdict { TRY_AGAIN, NO_PLACEHOLDER, FAILED };
 
-/* `out` shows a regular file if the name has gone. */
+/* Whether the name is a socket. `out` shows a regular file if the name has gone. */
 static bool is_socket(struct name name, struct stat *out)
 {
     if (raw_stat(name.at, name.path, out, name.flags) != 0)
@@ -20,7 +20,8 @@ static bool is_socket(struct name name, struct stat *out)
     return S_ISSOCK(out->st_mode);
 }
 
-/* NFS asks its server at each open of a file, but shows a socket from its cache. */
+/* Whether the name is still a socket after a refresh. NFS asks its server at each open of a file,
+ * but shows a socket from its cache. */
 static bool find_socket(struct name name, struct stat *out)
 {
     if (!is_socket(name, out))
@@ -29,7 +30,8 @@ static bool find_socket(struct name name, struct stat *out)
     return !is_cached() || is_socket(name, out);
 }
 
-/* The time tells a new placeholder that has got the number of a freed inode. */
+/* Whether the name is still that placeholder. The time tells a new one that has got the number of a
+ * freed inode. */
 static bool is_still_there(struct name name, const struct stat *node)
 {
     struct stat now;
@@ -38,7 +40,7 @@ static bool is_still_there(struct name name, const struct stat *node)
            now.st_mtim.tv_nsec == node->st_mtim.tv_nsec;
 }
 
-/* A real socket on another disk may have the inode number of a placeholder. */
+/* Whether a socket may be a placeholder. A real one on another disk may have its inode number. */
 static bool may_be_placeholder(struct name name, const struct stat *node)
 {
     if ((node->st_mode & S_ISVTX) || !folder_paths())
@@ -100,8 +102,9 @@ static enum verdict fail_with(int error)
     return FAILED;
 }
 
-/* Python, Rust and Go open with O_CLOEXEC, and repeat the call after EINTR; Python first runs its
- * handlers. Other callers expect no EINTR from a file, and would fail at a harmless signal. */
+/* Whether the wait may end with EINTR. Python, Rust and Go open with O_CLOEXEC, and repeat the call
+ * after EINTR; Python first runs its handlers. Other callers expect no EINTR from a file, and would
+ * fail at a harmless signal. */
 static bool is_interruptible(const struct tries *t)
 {
     return t->open_flags & O_CLOEXEC;

@@ -68,11 +68,11 @@ struct next {
     void *_Atomic function;
 };
 
-/* Returns NULL if no later library has the function. */
+/* Returns the function of a later library, or NULL if none has it. */
 void *next_function(struct next *next);
 
-/* False until the constructor has found all functions. An allocator may read its settings that
- * early, and the dlsym of glibc before 2.34 would call that allocator. */
+/* Whether the constructor has found all functions. An allocator may read its settings before that,
+ * and the dlsym of glibc before 2.34 would call that allocator. */
 bool is_started(void);
 
 /* Begins the definition of a libc function. Its name in C differs, because libc's headers have
@@ -84,7 +84,7 @@ bool is_started(void);
 #define NEXT(name) ((__typeof__(&wrap_##name))next_function(&next_##name))
 #define UNPACK(...) __VA_ARGS__
 
-/* Each returns NULL without its variable. */
+/* Each returns a path from the environment, or NULL without its variable. */
 const char *server_folder(void);
 const char *appends_path(void);
 const char *writes_path(void);
@@ -110,7 +110,7 @@ void scratch_free(char **scratch);
 /* Returns zeroed pages for munmap, or NULL. */
 char *map_memory(size_t bytes);
 
-/* The library's own calls pass no wrapper. */
+/* Opens by a system call, because the library's own calls pass no wrapper. */
 static inline int raw_open(int at, const char *path, int flags)
 {
     return (int)syscall(SYS_openat, at, path, flags | O_CLOEXEC, 0600);
@@ -130,13 +130,13 @@ bool path_is_above(const char *path, const char *folder);
 /* Appends a path to a folder's, which may be empty, and resolves "." and ".." by the text. */
 void path_extend(char *folder, const char *path);
 
-/* FNV-1a */
+/* Returns the FNV-1a hash of a path. */
 uint64_t hash_of(const char *path);
 
 /* Writes at most 20 digits and a terminator, and returns the terminator's address. */
 char *put_number(char *out, uint64_t number);
 
-/* Returns -1 unless the text is a decimal number that fits. */
+/* Parses a size. Returns -1 unless the text is a decimal number that fits. */
 int64_t parse_size(const char *text);
 
 /* ---- paths.c: the folder here and at other sites ---- */
@@ -172,10 +172,10 @@ bool is_inside(int at, const char *path);
 /* Returns a connection to `socket` in that folder, or -1. */
 int connect_in(const char *folder);
 
-/* Reads the answer without its newline. Returns 0, EIO, or EINTR if that is allowed. */
+/* Sends a request, and reads the answer without its newline. Returns 0, EIO or an allowed EINTR. */
 int server_ask(const char *verb, uint64_t inode, bool interruptible, char *answer, size_t bytes);
 
-/* The same, but returns the open connection, or minus the error. */
+/* Asks in the same way, but returns the open connection, or minus the error. */
 int server_ask_and_hold(const char *verb, uint64_t inode, bool interruptible, char *answer,
                         size_t bytes);
 
@@ -199,14 +199,15 @@ int note_new_name(int result, struct name name);
 /* The letters of the records. A capital says that the program gave a relative path. */
 enum use { USE_READ = 'r', USE_WRITE = 'w', USE_UPDATE = 'u', USE_MISS = 'm', USE_FAILED = 'f' };
 
-/* These keep errno. note_miss takes the result of a call that looks for a path, and returns it. */
+/* These record the use of a path for the trace, and keep errno. note_miss takes the result of a
+ * call that looks for a path, and returns it. */
 void note_use(enum use use, int at, const char *path);
 int note_miss(int result, int at, const char *path);
 void note_opening(int fd, int at, const char *path, int flags);
 
 bool is_traced(void);
 
-/* Follows no link. False: the path does not fit, or its folder has no name. */
+/* Makes a path absolute, and follows no link. False: it does not fit, or its folder has no name. */
 bool absolute_path(int at, const char *path, char *out, size_t room);
 
 /* Tells whether an absolute path is the kernel's or Python's. The parent leaves out more. */
@@ -220,10 +221,10 @@ typedef struct dirent *(*entry_reader)(DIR *stream);
 /* Lets a new stream, which may be NULL, follow the common order. It returns the stream. */
 DIR *listing_begin(DIR *stream, int at, const char *name);
 
-/* Returns NULL for a stream that keeps the order of its disk. */
+/* Returns a stream's listing, or NULL if it keeps the order of its disk. */
 struct listing *listing_of(DIR *stream);
 
-/* Like readdir. The first call reads the whole folder. */
+/* Returns the next entry, like readdir. The first call reads the whole folder. */
 struct dirent *listing_next(struct listing *listing, entry_reader read_entry);
 size_t *listing_position(struct listing *listing);
 void listing_rewind(struct listing *listing);
@@ -292,7 +293,7 @@ int await_file(struct tries *tries);
 
 /* ---- tree.c ---- */
 
-/* Like await_file, but also for a directory with all that lies below it. */
+/* Waits like await_file, but also for a directory with all that lies below it. */
 int await_all(struct name name, mode_t mode);
 
 #endif

@@ -19,7 +19,7 @@
 
 EXPORTED const int viaduct_folder_preloaded = 1;
 
-/* AddressSanitizer's library would end a program in which another library comes before it.
+/* Turns off AddressSanitizer's check that its library comes first, which would end the program.
  * entry/preload.py sets the same option, but a program may replace ASAN_OPTIONS. */
 EXPORTED const char *sanitizer_options(void) __asm__("__asan_default_options");
 
@@ -73,7 +73,8 @@ void scratch_free(char **scratch)
         munmap(*scratch, SCRATCH_BYTES);
 }
 
-/* Keeps a copy of the first value, because programs clear and overwrite their environment. */
+/* Returns a variable's path with the suffix, or NULL. It keeps a copy of the first value, because
+ * programs clear and overwrite their environment. */
 static const char *variable(char *_Atomic *kept, const char *name, const char *suffix)
 {
     const char *value = *kept ? NULL : getenv(name);
@@ -169,7 +170,7 @@ bool is_cached(void)
     return known == 2;
 }
 
-/* dlsym takes a lock and much stack, so no later call may need it. */
+/* Finds all functions now: dlsym takes a lock and much stack, so no later call may need it. */
 __attribute__((constructor)) static void start(void)
 {
     for (struct next *next = first_next; next != end_of_nexts; next++)

@@ -20,7 +20,7 @@ struct slot {
     _Atomic uint64_t hash, last_ns, stamp;
 };
 
-/* All processes of the rank share it. */
+/* Returns the table of seen paths, which all processes of the rank share; or NULL. */
 static struct slot *table(void)
 {
     static struct slot *_Atomic kept;
@@ -53,7 +53,7 @@ static bool is_new_use(enum use use, const char *path, uint64_t now_ns, uint64_t
     return slots && (use == USE_WRITE || use == USE_UPDATE);
 }
 
-/* A record is "LETTER TIME,STAMP PATH". `path` has room for the others before it. */
+/* Appends a record, "LETTER TIME,STAMP PATH". `path` has room for the others before it. */
 static void append(char letter, uint64_t now_ns, uint64_t stamp, char *path)
 {
     char head[HEAD_BYTES] = {letter, ' '};
@@ -101,7 +101,8 @@ bool is_traced(void)
     return is_started() && reads_path() && strcmp(program_invocation_short_name, "git") != 0;
 }
 
-/* As stamp_of() in trace.py. Only a regular file has one. FUSE may renumber its inodes. */
+/* Returns a file's stamp, as stamp_of() in trace.py. Only a regular file has one. FUSE may renumber
+ * its inodes. */
 static uint64_t stamp_of(int fd)
 {
     struct stat file;
@@ -128,7 +129,7 @@ static bool record(enum use use, int fd, int at, const char *name, char *room, s
     return true;
 }
 
-/* fd: of a file that is read, or -1. */
+/* Records the use of a path, if this process is traced. fd: of a file that is read, or -1. */
 static void note(enum use use, int fd, int at, const char *path)
 {
     if (!is_traced() || !path || !*path)

@@ -109,7 +109,7 @@ bool board_has(enum board_word index)
     return kept && kept[index];
 }
 
-/* The keeper does not answer for a doubtful file, so the program never gets to read it. */
+/* Asks the keeper before a read. A doubtful file gets no answer, so the program never reads it. */
 static void ask_before_read(int fd, int flags)
 {
     if (fd < 0 || (flags & O_ACCMODE) == O_WRONLY || (flags & (O_PATH | O_DIRECTORY | O_TRUNC)))

@@ -25,7 +25,7 @@ static bool has_loader(int fd, const Elf64_Ehdr *head)
     return false;
 }
 
-/* Go makes its own system calls, also where it links libc. */
+/* Whether it is a program in Go, which makes its own system calls, also where it links libc. */
 static bool is_go(int fd, const Elf64_Ehdr *head, char *scratch)
 {
     Elf64_Shdr names;
@@ -36,7 +36,7 @@ static bool is_go(int fd, const Elf64_Ehdr *head, char *scratch)
            memmem(scratch, bytes, GO_SECTION, sizeof GO_SECTION);
 }
 
-/* `follows`: a script counts as its interpreter. */
+/* Whether a program is static, not 64-bit or Go. `follows`: a script counts as its interpreter. */
 static bool bypasses_libc(const char *path, bool follows)
 {
     SCRATCH scratch = scratch_new();

@@ -5,7 +5,8 @@
 
 static int await_tree(struct name name);
 
-/* Returns 1 if it has waited, 0 if not, and -1 after an error. So does await_tree. */
+/* Waits for a folder's entries. Returns 1 if it has waited, 0 if not, and -1 after an error. So
+ * does await_tree. */
 static int await_entries(int folder)
 {
     SCRATCH entries = scratch_new();

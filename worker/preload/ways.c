@@ -15,7 +15,8 @@
 #define FLAG_BITS 3
 enum { UPDATED = 1, CREATED = 2 };
 
-/* cp and tar create each file exclusively, so that counts only in Python. */
+/* Is null outside Python. cp and tar create each file exclusively, so that counts only in
+ * Python. */
 extern int has_python(void) __asm__("Py_IsInitialized") __attribute__((weak));
 
 /* The lock that this process holds in the folder. A file that it has just created may be one. */
@@ -84,7 +85,7 @@ void note_way(int fd, const struct stat *file, int flags)
     close(table);
 }
 
-/* Follows a call that has taken or left an exclusive lock. The outer of two locks counts. */
+/* Records that a call has taken or left an exclusive lock. The outer of two locks counts. */
 static void note_lock(int fd, bool is_taken)
 {
     const int before = errno;

@@ -37,7 +37,7 @@ WRAPPER(int, execvp, const char *path, char *const *arguments)
     START_BODY(true, environ, NEXT(execvp)(path, arguments));
 }
 
-/* The caller's actions may close the connection in the new process. */
+/* Tells the server of a spawned process, in which the caller's actions may close the connection. */
 static int spawned(int error, const pid_t *child, pid_t *pid, int connection)
 {
     if (!error && pid)

@@ -5,7 +5,8 @@
 
 #include <stdio.h>
 
-/* False also if the directory of the new name is missing, so that the call fails at once. */
+/* Whether a new name lies outside the folder. False also if its directory is missing, so that the
+ * call fails at once. */
 static bool lands_outside(struct name to)
 {
     SCRATCH parent = scratch_new();

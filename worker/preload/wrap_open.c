@@ -23,7 +23,7 @@
         (flags & O_CREAT) || (flags & O_TMPFILE) == O_TMPFILE ? va_arg(rest, mode_t) : 0; \
     va_end(rest)
 
-/* Leaves out O_CLOEXEC, because callers of fopen do not expect EINTR. */
+/* Returns the flags of a mode, without O_CLOEXEC, because callers of fopen do not expect EINTR. */
 static int flags_of(const char *mode)
 {
     if (*mode == 'r')
@@ -51,7 +51,7 @@ static FILE *open_stream(FILE *(*next)(const char *, const char *), const char *
     return noted(file, path, t.open_flags);
 }
 
-/* A failed freopen closes the stream, so there is only one try. */
+/* Waits for the file, and calls freopen. A failure closes the stream, so there is only one try. */
 static FILE *reopen_stream(FILE *(*next)(const char *, const char *, FILE *), const char *path,
                            const char *mode, FILE *file)
 {

@@ -101,7 +101,7 @@ WRAPPER(char *, canonicalize_file_name, const char *path)
     return NEXT(canonicalize_file_name)(path);
 }
 
-/* Before glibc 2.36, dlsym finds an old realpath that needs `out`. */
+/* Resolves the own path. Before glibc 2.36, dlsym finds an old realpath that needs `out`. */
 WRAPPER(char *, realpath, const char *path, char *out)
 {
     OWN(path, NULL);

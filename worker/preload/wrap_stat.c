@@ -7,8 +7,9 @@
 /* If a later library reports other inodes than the kernel, the name seems to change forever. */
 #define CHANGES_MAX 1000
 
-/* An arrival changes the file's inode and the directory's time. These programs fail if that happens
- * after their stat, and they are about to read the files anyway. */
+/* Whether this program must wait at its stat. An arrival changes the file's inode and the
+ * directory's time. These programs fail if that happens after their stat, and they are about to
+ * read the files anyway. */
 static bool waits_at_stat(mode_t mode)
 {
     const char *program = program_invocation_short_name;
@@ -17,8 +18,8 @@ static bool waits_at_stat(mode_t mode)
     return strcmp(program, "cp") == 0 || strcmp(program, "install") == 0;
 }
 
-/* An arrival may have come just after the stat, or may not yet have set the directory's time. The
- * answer to this request comes after that. */
+/* Waits once for a directory's arrivals; true if it did. One may have come just after the stat, or
+ * may not yet have set the directory's time. The answer to this request comes after that. */
 static bool settles(int at, const char *path, mode_t mode, bool *is_settled)
 {
     char answer[8];
@@ -44,8 +45,9 @@ static int64_t size_to_show(int at, const char *path, int flags, mode_t mode, ui
     return S_ISSOCK(mode) ? final_size(name, inode) : SIZE_NONE;
 }
 
-/* Python's realpath calls lstat for each ancestor, so a missing one looks like the root there.
- * stat tells the truth, or os.makedirs would not make the ancestors of other paths. */
+/* Whether a failed lstat should show the root. Python's realpath calls lstat for each ancestor, so
+ * a missing one looks like the root there. stat tells the truth, or os.makedirs would not make the
+ * ancestors of other paths. */
 static bool shows_root(const char *path, int flags)
 {
     return (flags & AT_SYMLINK_NOFOLLOW) && (errno == ENOENT || errno == EACCES) &&

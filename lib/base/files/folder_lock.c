@@ -29,7 +29,8 @@ static uint64_t sign_of_progress(const struct folder_lock *l)
     return xxh64_of(signs, sizeof signs, 0);
 }
 
-/* A suspended command may hold the lock for hours. A loop waits for it once, not once per entry. */
+/* Waits for the flock; false if it gives up. A suspended command may hold the lock for hours. A
+ * loop waits for it once, not once per entry. */
 static bool wait_for_flock(const struct folder_lock *l)
 {
     static thread_local uint64_t stuck_sign;
@@ -44,7 +45,7 @@ static bool wait_for_flock(const struct folder_lock *l)
     return true;
 }
 
-/* Waiters give up at different times. */
+/* Returns how long a holder may show no progress. Waiters give up at different times. */
 static uint64_t patience_ms_of(const struct folder_lock *l)
 {
     uint8_t jitter;
@@ -109,8 +110,8 @@ static bool is_in_networked_folder(const char *path)
     return fs_is_networked(dirname(copy));
 }
 
-/* A line that cannot get the lock is still written. The flock is on a file of its own, because
- * SMB refuses writes to a locked file through another descriptor. */
+/* Appends a line under the lock. A line that cannot get the lock is still written. The flock is on
+ * a file of its own, because SMB refuses writes to a locked file through another descriptor. */
 int folder_lock_append(const char *path, const char *line, struct err *err)
 {
     char file[PATH_MAX], folder[PATH_MAX];

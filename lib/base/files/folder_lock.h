@@ -18,12 +18,12 @@ struct folder_lock {
     struct held_folder held;
 };
 
-/* Open the protected file only after this: NFS shows what other hosts wrote at an open.
- * ERR_TEMPORARY: another process holds the flock. */
+/* Takes the lock. Open the protected file only after this: NFS shows what other hosts wrote at an
+ * open. ERR_TEMPORARY: another process holds the flock. */
 int folder_lock_take(struct folder_lock *l, struct err *err);
-/* Call it before each write. ERR_TEMPORARY: this process has stalled, and lost the lock. */
+/* Renews the lock; call it before each write. ERR_TEMPORARY: this process stalled, and lost it. */
 int folder_lock_check(struct folder_lock *l, struct err *err);
-/* False: folder_lock_check has found the lock lost, so take it again and repeat the work. */
+/* Releases the lock. False: folder_lock_check found it lost; take it again and repeat the work. */
 bool folder_lock_release(struct folder_lock *l);
 
 /* Appends to a file that several hosts append to. With O_APPEND alone, NFS lets them overwrite

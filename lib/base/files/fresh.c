@@ -15,7 +15,7 @@
 
 #define DEVICES_KEPT 8
 
-/* On NFS, statfs is a request to the server, so its answer is kept. */
+/* Whether the file system caches names. It keeps the answer: on NFS, statfs asks the server. */
 static bool caches_names(const char *folder, dev_t device)
 {
     static thread_local struct {
@@ -35,7 +35,7 @@ static bool caches_names(const char *folder, dev_t device)
     return known[at].caches;
 }
 
-/* False: there is no such folder, so nothing lies below it. */
+/* Renews a folder's cached names. False: there is no such folder, so nothing lies below it. */
 static bool renew(const char *folder, bool *caches)
 {
     struct stat st;
@@ -55,7 +55,7 @@ static bool is_of_kernel(const char *path)
            strncmp(path, "/sys/", strlen("/sys/")) == 0;
 }
 
-/* From the top, because another host may have replaced any of the folders. */
+/* Renews the folders from the top, because another host may have replaced any of them. */
 bool fresh_names(const char *path)
 {
     char folder[PATH_MAX];
@@ -74,7 +74,8 @@ bool fresh_names(const char *path)
     return caches;
 }
 
-/* An open would do it too, but its close would release this process's POSIX locks on the file. */
+/* Renews them with statx. An open would do it too, but its close would release this process's POSIX
+ * locks on the file. */
 void fresh_attributes(const char *path)
 {
     enum { FORCE_SYNC = 0x2000, BASIC_STATS = 0x7ff }; /* of statx; old headers lack them */

@@ -12,7 +12,7 @@
 /* Opens each folder on the way to `path` that lies on a file system with such a cache. Returns
  * whether the last one does. Keeps errno. */
 bool fresh_names(const char *path);
-/* The same, and also renews the cached size and times of `path`. */
+/* Does as fresh_names, and also renews the cached size and times of `path`. */
 void fresh_attributes(const char *path);
 
 #endif

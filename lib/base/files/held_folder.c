@@ -19,7 +19,7 @@ static bool is_gone(int error)
     return error == ENOENT || error == ESTALE;
 }
 
-/* out: the path of an entry other than `own`, or empty. Returns an errno. */
+/* Writes the path of an entry other than `own` to `out`, or "". Returns an errno. */
 static int find_other(const char *folder, const char *own, char out[PATH_MAX])
 {
     DIR *d = opendir(folder);
@@ -37,8 +37,8 @@ static int find_other(const char *folder, const char *own, char out[PATH_MAX])
     return error;
 }
 
-/* Each user who may take the lock must be able to remove the entry of a dead holder. So the folder
- * gets the owner, group and mode of the folder above it, as far as the file system allows. */
+/* Gives the folder the owner, group and mode of the one above it, as far as the file system allows.
+ * Each user who may take the lock must be able to remove the entry of a dead holder. */
 static void inherit(const char *folder)
 {
     struct stat above;
@@ -53,7 +53,8 @@ static void inherit(const char *folder)
     close(fd);
 }
 
-/* After a stall, the folder may be another one than this process has made. */
+/* Makes this holder's entry, and checks that it is alone. After a stall, the folder may be another
+ * one than this process has made. */
 static int enter(struct held_folder *h, const char *folder)
 {
     char other[PATH_MAX] = "";
@@ -106,7 +107,7 @@ int held_folder_try(struct held_folder *h, const char *folder, uint64_t progress
     return enter(h, folder);
 }
 
-/* NFS may answer a stat from its cache, but it sends this call to the server. */
+/* Touches the entry. NFS may answer a stat from its cache, but it sends this call to the server. */
 bool held_folder_renew(struct held_folder *h)
 {
     if (*h->entry && utimensat(AT_FDCWD, h->entry, NULL, 0) < 0 && is_gone(errno))
@@ -114,7 +115,8 @@ bool held_folder_renew(struct held_folder *h)
     return *h->entry;
 }
 
-/* If the folder is a later taker's and still empty, that taker notices it, and tries again. */
+/* Removes the entry and the folder. If the folder is a later taker's and still empty, that taker
+ * notices it, and tries again. */
 void held_folder_release(struct held_folder *h)
 {
     if (!*h->entry)

@@ -12,8 +12,8 @@ struct held_folder {
     uint64_t seen, seen_ms; /* a hash of another holder's state, and since when it is known */
 };
 
-/* One attempt. Returns 0, EEXIST if the caller should try again, or another errno.
- * It removes a holder that has shown no progress to the attempts of more than patience_ms.
+/* Tries once to take the folder. Returns 0, EEXIST if the caller should try again, or another
+ * errno. It removes a holder that has shown no progress to the attempts of more than patience_ms.
  * progress: any number that changes while a holder works. */
 int held_folder_try(struct held_folder *h, const char *folder, uint64_t progress,
                     uint64_t patience_ms);

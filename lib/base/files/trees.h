@@ -11,7 +11,7 @@ struct tree_count {
     uint64_t own_bytes; /* of files that have no name elsewhere, so a removal frees them */
     void *linked;
 };
-/* spared: a folder that is left out wherever it lies in the tree, or NULL. */
+/* Adds a tree's bytes to `c`. spared: a folder that is left out wherever it lies in it, or NULL. */
 void tree_count_add(struct tree_count *c, const char *path, const char *spared);
 void tree_count_free(struct tree_count *c);
 

@@ -13,7 +13,7 @@ struct heard {
     int64_t file_s; /* from heard_read: when it was stored, by the clock of the file system */
 };
 void heard_write(const char *dir, const struct heard *h);
-/* False: there is none, and *out is zero. */
+/* Reads what heard_write has stored. False: there is nothing, and *out is zero. */
 bool heard_read(const char *dir, struct heard *out);
 bool heard_parse(const char *text, struct heard *out);
 void heard_remove(const char *dir);

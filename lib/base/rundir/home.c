@@ -75,8 +75,8 @@ bool home_has_run(const char *dir, const char *job)
     return read_role(dir, &role) && role.coordinates && strcmp(role.job, job) == 0;
 }
 
-/* Two mounts give one folder two devices, and a snapshot gives two folders one inode. So a new
- * file decides. Whoever cannot create one cannot change much either. */
+/* Compares two folders. Two mounts give one folder two devices, and a snapshot gives two folders
+ * one inode. So a new file decides. Whoever cannot create one cannot change much either. */
 bool home_is_same_folder(const char *a, const char *b)
 {
     char made[PATH_BYTES], seen[PATH_BYTES];
@@ -150,7 +150,8 @@ struct nearby {
     int64_t oldest_ns;
 };
 
-/* No copy keeps the time of birth. Where that is unknown, the ID's last change stands for it. */
+/* Returns a folder's time of birth, which no copy keeps. Where that is unknown, the ID's last
+ * change stands for it. */
 static int64_t birth_ns(const char *dir)
 {
     enum { STATX_BIRTH = 0x800 }; /* old headers lack statx */
@@ -190,7 +191,8 @@ static void look_into(struct nearby *n, const char *folder)
     closedir(d);
 }
 
-/* The copy /b/runs/first of a run that names /a/p.py may come from /a/first or /a/runs. */
+/* Looks for the original in the folders above a path. The copy /b/runs/first of a run that names
+ * /a/p.py may come from /a/first or /a/runs. */
 static void look_above(struct nearby *n, char *path)
 {
     char runs[PATH_BYTES + sizeof "/runs"];
@@ -203,7 +205,7 @@ static void look_above(struct nearby *n, char *path)
     }
 }
 
-/* It looks beside the directory, and along the first absolute paths of the stored spec. */
+/* Finds a copy's original beside it, or along the first absolute paths of the stored spec. */
 static bool find_nearby(const char *dir, const struct role *own, char out[PATH_MAX])
 {
     char path[PATH_BYTES];

@@ -13,7 +13,7 @@ enum { LEADER_SPAN = 1 << 20, LEADER_MAX = 2047, LEADER_SITES = 8 };
 /* In totals.offered: that state was made under the present leader, which is not the first. */
 #define LEADER_OFFERS_OWN (1ULL << 62)
 
-/* Above `seen`, and different for each site that takes over at the same time. */
+/* Returns a leader above `seen`, which differs for each site that takes over at the same time. */
 static inline uint32_t leader_next(uint32_t seen, unsigned site)
 {
     return (((seen / LEADER_SITES) + 1) * LEADER_SITES) + site;
@@ -51,7 +51,7 @@ struct mirror {
 int mirror_read(const char *dir, struct mirror *out, struct err *err);
 int mirror_write(const char *dir, const struct mirror *m, struct err *err);
 
-/* DIR/state/last-takeover: the highest hub that this site has made, or that `--from` has left. */
+/* Reads DIR/state/last-takeover: the highest hub that this site made, or that `--from` left. */
 int leader_read_made(const char *dir, uint32_t *leader, struct err *err);
 int leader_write_made(const char *dir, uint32_t leader, struct err *err);
 

@@ -9,11 +9,11 @@
 #define STOP_BY_AGENT \
     "a signal to the agent of site " /* ... and one of coordinator/shell/shell_links.c */
 
-/* RUN/state/managed: the newest start had --managed. */
+/* Sets or clears RUN/state/managed: the newest start had --managed. */
 int service_set_managed(const char *run_dir, bool managed, struct err *err);
 bool service_is_managed(const char *run_dir);
-/* RUN/state/held: only a person may resume. RUN/state/stop alone cannot show that, because it keeps
- * the first cause, and `viaduct stop` may follow a signal or send one. */
+/* Sets or clears RUN/state/held: only a person may resume. RUN/state/stop alone cannot show that,
+ * because it keeps the first cause, and `viaduct stop` may follow a signal or send one. */
 int service_set_held(const char *run_dir, bool held, struct err *err);
 bool service_is_held(const char *run_dir);
 /* Whether a run that stops now will start again without a person. */
@@ -29,7 +29,7 @@ bool service_returns(const char *run_dir);
 #define KEPT_TOKEN_NAME "after%u.%s"
 /* In the HELLO of both ends of a link to that name. No node has this index. */
 #define KEPT_TOKEN_INDEX UINT16_MAX
-/* Shows that the owner of a key knows a token's secret. It is of no use with another key. */
+/* Writes a proof that a key's owner knows a token's secret. It is of no use with another key. */
 void service_token_proof(const char *secret, const char *key_id, char out[SHA256_HEX]);
 
 #endif

@@ -33,7 +33,7 @@ const char *version_folder(const char *run_dir, uint32_t number, char out[PATH_M
     return out;
 }
 
-/* malloc, or NULL. */
+/* Returns a file's text, from malloc, or NULL. */
 static char *read_text(const char *dir, const char *name, size_t most_bytes)
 {
     char path[PATH_MAX];
@@ -121,7 +121,7 @@ int version_settle(const char *run_dir, uint32_t number, enum version_outcome ou
     return write_text(version_folder(run_dir, number, dir), "outcome", all, err);
 }
 
-/* The highest number below that one, or 0. */
+/* Returns the highest number of a version below that one, other than `except`; or 0. */
 static uint32_t highest_below(const char *run_dir, uint32_t below, uint32_t except)
 {
     char path[PATH_MAX], *end = NULL;

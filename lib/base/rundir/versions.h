@@ -48,7 +48,7 @@ bool versions_is_on_trial(const struct version_facts *f);
 bool versions_must_return(const struct version_facts *f);
 /* Whether the program is to end, so that another version can start. */
 bool versions_want_pause(const struct version_facts *f);
-/* For a start that no person has asked for. No rank of an earlier start lives. */
+/* Picks the versions for a start that no person asked for. No rank of an earlier start lives. */
 struct versions versions_next(const struct version_facts *f);
 /* Whether a joined site may train. The IDs are those of the run's version, and of its folder. */
 bool versions_admit(uint64_t run_id, uint64_t site_id);
@@ -60,18 +60,18 @@ enum version_verdict {
     VERDICT_RETURNED, /* it has failed, and the run has another version again */
     VERDICT_OVERTAKEN /* by another proposal, or by a resume */
 };
-/* What `viaduct apply` reports of its version. `outcome` was read after the facts. */
+/* Returns what `viaduct apply` reports of its version. `outcome` was read after the facts. */
 enum version_verdict versions_verdict(const struct version_facts *f, uint32_t number,
                                       enum version_outcome outcome);
 
 /* ---- the files ---- */
 const char *version_folder(const char *run_dir, uint32_t number, char out[PATH_MAX]);
-/* A record that is missing or damaged reads as zeros. */
+/* Reads the facts of a run's versions. A record that is missing or damaged reads as zeros. */
 struct version_facts versions_read(const char *run_dir);
 int versions_write(const char *run_dir, struct versions now, struct err *err);
 int versions_propose(const char *run_dir, struct proposal p, struct err *err);
 void versions_withdraw(const char *run_dir, uint32_t number); /* if it is still the proposal */
-/* text: gets the reason, or NULL. */
+/* Reads a version's outcome. text: gets the reason; may be NULL. */
 enum version_outcome version_outcome(const char *run_dir, uint32_t number,
                                      char text[VERSION_TEXT_BYTES]);
 int version_settle(const char *run_dir, uint32_t number, enum version_outcome outcome,
@@ -107,12 +107,13 @@ int versions_keep_batch(const char *run_dir, const char *told, struct err *err);
 #define APPLY_WITHDRAW "drop"
 #define APPLY_PROPOSED "proposed version " /* the answer's last line, if something differs */
 enum { APPLY_WORDS_BYTES = 65536, APPLY_WORDS_MAX = 64 };
-/* The answer to APPLY_LOOK: a line with the facts and that version's outcome, then the reason. */
+/* Prints the answer to APPLY_LOOK: a line of the facts and that version's outcome, then the
+ * reason. */
 void versions_describe(const char *run_dir, uint32_t number, FILE *out);
 
 /* ---- a joined site ---- */
 #define VERSION_ID_TORN 1 /* the folder is between two versions */
-/* The ID of the version in that folder. 0: an earlier release has filled it. */
+/* Returns the ID of the version in that folder. 0: an earlier release has filled it. */
 uint64_t version_id_read(const char *site_dir);
 int version_id_write(const char *site_dir, uint64_t id, struct err *err);
 

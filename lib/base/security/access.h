@@ -84,15 +84,16 @@ struct access { /* zeroed: empty */
 };
 void access_free(struct access *a);
 int access_decode(const void *text, size_t size, struct access *out, struct err *err);
-/* for_sites: only what other processes need to refuse a site's keys. *text: malloc. */
+/* Encodes the list; malloc. for_sites: only what other processes need to refuse a site's keys. */
 int access_encode(const struct access *a, bool for_sites, char **text, size_t *size,
                   struct err *err);
 
 struct access_entry *access_find(const struct access *a, const char *name, const char *key);
-/* ERR_DENIED, with a text for the holder. key NULL: a token, whose secret is checked elsewhere. */
+/* Checks that a holder's key works, or fails with ERR_DENIED, with a text for the holder. key NULL:
+ * a token, whose secret is checked elsewhere. */
 int access_check(const struct access *a, const char *name, const char *key, struct err *err);
 enum access_role access_role_of(const struct access *a, const char *person);
-/* No key of that holder works. */
+/* Whether the holder is listed, and no key of it works. */
 bool access_is_out(const struct access *a, const char *name);
 /* "site edge", "user ada", "key 1f3a... of site edge" */
 #define ACCESS_WHAT_BYTES 128
@@ -109,10 +110,10 @@ bool access_was_replaced(const struct access_entry *e);
 /* ---- access_file.c. A recovery run shares the list of its first run. ---- */
 int access_read(const char *run_dir, struct access *out, struct err *err); /* no file: empty */
 int access_write(const char *run_dir, const struct access *a, struct err *err);
-/* access_put on the file, under its lock. Fills in the time. */
+/* Does access_put on the file, under its lock. Fills in the time. */
 int access_store(const char *run_dir, struct access_entry e, struct err *err);
 int access_store_alone(const char *run_dir, struct access_entry e, struct err *err); /* likewise */
-/* The holder's own entry; zeros if it has none. */
+/* Reads the holder's own entry; zeros if it has none. */
 int access_holder(const char *run_dir, const char *name, struct access_entry *out, struct err *err);
 
 #endif

@@ -70,7 +70,7 @@ int audit_head_read(const char *folder, struct audit_head *out, struct err *err)
     return rc;
 }
 
-/* A command of root must not lock the run's owner out of the log. */
+/* Gives a file to the run's owner, whom a command of root must not lock out of the log. */
 static int give_to_owner(const struct appender *w, const char *path, struct err *err)
 {
     char state[PATH_BYTES];
@@ -101,7 +101,7 @@ static void quote(char *out, size_t size, const char *text)
     json_quote(out, size, text_plain(plain));
 }
 
-/* The members that equal entries have in common. */
+/* Writes the JSON members that equal entries have in common. */
 static void facts_of(const char *run_dir, const struct audit_entry *e, char out[FACTS_BYTES])
 {
     char user[AUDIT_WHO_BYTES], who[2 * AUDIT_WHO_BYTES + 4], site[200],
@@ -155,8 +155,9 @@ static int read_tail(struct appender *w, struct err *err)
     return 0;
 }
 
-/* The next line follows the stored head, and the lines that a crash left after it. So a new entry
- * never hides that the log was cut or replaced. */
+/* Finds the head for the next line, and repairs a torn end. That line follows the stored head, and
+ * the lines that a crash left after it. So a new entry never hides that the log was cut or
+ * replaced. */
 static int find_end(struct appender *w, struct err *err)
 {
     struct audit_head last = {0};
@@ -191,7 +192,7 @@ static bool stands_since_start(const char *tail, const char *facts)
     return strstr(tail, facts) != NULL;
 }
 
-/* The file is opened under the lock: NFS shows the lines of other hosts only then. */
+/* Appends an entry. It opens the file under the lock: NFS shows other hosts' lines only then. */
 static int append(struct appender *w, const char *facts, bool once, struct err *err)
 {
     w->fd = open(w->path, O_RDWR | O_APPEND | O_CREAT | O_NOFOLLOW | O_CLOEXEC, 0640);
@@ -248,7 +249,7 @@ int audit_add(const char *run_dir, const struct audit_entry *e, struct err *err)
                    why.text);
 }
 
-/* `viaduct audit` must learn of the loss, also from a command. */
+/* Notes a lost entry in the run's log: `viaduct audit` must learn of it, also from a command. */
 static void leave_loss(const char *run_dir, const char *action, const char *cause)
 {
     char folder[PATH_MAX], path[PATH_BYTES];

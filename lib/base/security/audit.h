@@ -56,35 +56,35 @@ struct audit_entry {
     bool once;        /* left out if an equal entry follows the last AUDIT_STARTED */
 };
 
-/* For any process that sees the run directory. The entry is on the disk when it returns. */
+/* Adds an entry, from any process that sees the run directory. It is on the disk at the return. */
 int audit_add(const char *run_dir, const struct audit_entry *e, struct err *err);
-/* The same for what has happened in any case: a failure is a warning. log NULL: on stderr. */
+/* Adds an entry for what has happened in any case: a failure is a warning. log NULL: on stderr. */
 void audit_note(const char *run_dir, struct log *log, const struct audit_entry *e);
-/* The same for the run that contains this folder, if there is one. */
+/* Does audit_note for the run that contains this folder, if there is one. */
 void audit_note_above(const char *folder, const struct audit_entry *e);
-/* A command has written weights from that path to another. plain: it never encrypts them. */
+/* Notes that a command has written weights from one path to another. plain: it never encrypts. */
 void audit_note_export(const char *from, const char *to, bool plain);
-/* "NAME (uid N) on HOST" */
+/* Names a user as "NAME (uid N) on HOST". */
 void audit_user(uid_t uid, char out[AUDIT_WHO_BYTES]);
-/* The folder that has the log: a recovery run writes into the log of its first run. */
+/* Finds the folder that has the log: a recovery run writes into the log of its first run. */
 void audit_folder(const char *run_dir, char out[PATH_MAX]);
 
 struct audit_head {
     uint64_t position; /* 0, with an empty chain: before the first line */
     char chain[SHA256_HEX];
 };
-/* ERR_NOT_FOUND, or ERR_CORRUPT. */
+/* Reads the stored head. It may fail with ERR_NOT_FOUND or ERR_CORRUPT. */
 int audit_head_read(const char *folder, struct audit_head *out, struct err *err);
 
 /* ---- the chain (audit_chain.c), without I/O ---- */
-/* "POSITION:CHAIN", which may end with a newline. */
+/* Decodes "POSITION:CHAIN", which may end with a newline. */
 bool audit_head_decode(const char *text, struct audit_head *out);
-/* The line that follows *head, with its newline; *head then names it. members: JSON, no braces. */
+/* Writes the line after *head, with its newline; *head then names it. members: JSON, no braces. */
 size_t audit_line_encode(struct audit_head *head, const char *members, char out[AUDIT_LINE_BYTES]);
-/* What a line, without its newline, claims to be. False: it is no entry. */
+/* Decodes what a line, without its newline, claims to be. False: it is no entry. */
 bool audit_line_decode(const char *line, size_t size, struct audit_head *out);
 bool audit_line_follows(const struct audit_head *before, const char *line, size_t size);
-/* A text member of a terminated line; empty if it has none of that name. */
+/* Copies a text member of a terminated line; empty if it has none of that name. */
 void audit_line_text(const char *line, const char *key, char out[AUDIT_TEXT_BYTES]);
 
 #endif

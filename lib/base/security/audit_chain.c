@@ -32,7 +32,7 @@ static void chain_of(const char *before, const char *line, size_t size, char out
     hex_of(digest, sizeof digest, out);
 }
 
-/* Returns the number of digits. */
+/* Reads a position, and returns the number of its digits. */
 static size_t take_position(const char *text, uint64_t *out)
 {
     size_t n = 0;
@@ -97,7 +97,7 @@ bool audit_line_follows(const struct audit_head *before, const char *line, size_
     return strcmp(chain, head.chain) == 0;
 }
 
-/* An entry escapes only quotes and backslashes. */
+/* Copies a member without its escapes. An entry escapes only quotes and backslashes. */
 void audit_line_text(const char *line, const char *key, char out[AUDIT_TEXT_BYTES])
 {
     char member[40];

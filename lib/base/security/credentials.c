@@ -65,7 +65,7 @@ static bool is_secret_key(const char *key)
     return false;
 }
 
-/* The literal that follows a key, or NULL. References and placeholders are no literals. */
+/* Returns the literal that follows a key, or NULL. References and placeholders are no literals. */
 static const char *literal_after(const char *at, bool is_python)
 {
     const bool is_key_quoted = *at == '"' || *at == '\'';
@@ -82,7 +82,8 @@ static const char *literal_after(const char *at, bool is_python)
     return is_python || strchr("${[<?~!%*#=,}\r\n", *at) ? NULL : at; /* code names a variable */
 }
 
-/* `pwd` may also be the working folder, and `hf_key` the name of a tensor. */
+/* Whether a key and its value look like a secret. `pwd` may also be the working folder, and
+ * `hf_key` the name of a tensor. */
 static bool is_secret_pair(const char *key, const char *value)
 {
     return is_secret_key(key) || (key_ends_with(key, "pwd") && !strchr("/.~`+)", *value)) ||
@@ -91,7 +92,7 @@ static bool is_secret_pair(const char *key, const char *value)
             word_bytes(value) >= TOKEN_BYTES_MIN);
 }
 
-/* Server=db;Pwd=word; has no quotes around its values, even in code. */
+/* Whether a key is in a text like Server=db;Pwd=word; which has no quotes, even in code. */
 static bool is_in_connection_string(const char *text, const char *key)
 {
     const char *sign = key + word_bytes(key);
@@ -101,7 +102,7 @@ static bool is_in_connection_string(const char *text, const char *key)
     return end && strchr(";\"'", end) && sign[1] != ';';
 }
 
-/* postgres://name:password@host */
+/* Whether `at` is the "://" of a URL like postgres://name:password@host. */
 static bool is_url_with_password(const char *at)
 {
     if (strncmp(at, "://", strlen("://")) != 0)
@@ -139,7 +140,7 @@ bool secrets_in_text(const char *text, bool is_python)
     return (has_secret_number && numbers < VOCABULARY_WORDS_MIN) || has_word(text, secret_texts);
 }
 
-/* Kubernetes mounts plain files through `..data`. */
+/* Whether a path suggests a secret. Kubernetes mounts plain files through `..data`. */
 bool secrets_in_name(const char *path)
 {
     const char *slash = strrchr(path, '/'), *part = slash ? slash + 1 : path;

@@ -2,9 +2,9 @@
 #ifndef VIADUCT_BASE_SECURITY_CREDENTIALS_H
 #define VIADUCT_BASE_SECURITY_CREDENTIALS_H
 
-/* A job spec counts too, because it may hold the secrets of another run. */
+/* Whether a text seems to hold a secret. A job spec counts too: it may hold another run's. */
 bool secrets_in_text(const char *text, bool is_python);
-/* path: relative. A hidden folder on its way counts too. */
+/* Whether a relative path suggests a secret. A hidden folder on its way counts too. */
 bool secrets_in_name(const char *path);
 
 #endif

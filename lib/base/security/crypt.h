@@ -27,15 +27,17 @@ struct crypt_keys {
 };
 int crypt_keys_add(struct crypt_keys *k, const char *path, struct err *err);
 int crypt_keys_add_environment(struct crypt_keys *k, struct err *err);
-/* The keys for a file or folder, which need not exist: those of the run directory around it, then
- * those of the environment. Only a run directory sets `encrypts`. */
+/* Finds the keys for a file or folder, which need not exist: those of the run directory around it,
+ * then those of the environment. Only a run directory sets `encrypts`. */
 int crypt_keys_find(const char *path, struct crypt_keys *out, struct err *err);
 /* Stores the paths for crypt_keys_find. Without keys, it removes the record. */
 int crypt_keys_record(const struct crypt_keys *k, const char *run_dir, struct err *err);
 bool crypt_keys_decode(const char *text, struct crypt_keys *out); /* false: it is no record */
-/* For a process of that run: if the record vanishes, writing fails and does not go on in plain. */
+/* Remembers that this process's run encrypts: if the record vanishes, writing fails and does not go
+ * on in plain. */
 void crypt_keys_expect(const char *run_dir);
-/* Equal for files with the same keys, whatever their comments. Never 0, and no secret. */
+/* Computes an ID that is equal for files with the same keys, whatever their comments. It is never
+ * 0, and no secret. */
 int crypt_key_id(const char *path, uint64_t *id, struct err *err);
 
 /* ---- crypt_write.c ---- */
@@ -54,7 +56,8 @@ int crypt_keys_check(const struct crypt_keys *k, struct err *err);
 
 /* ---- crypt_read.c ---- */
 #define CRYPT_HEADER_BYTES_MAX 16384
-/* Of a file of file_bytes that begins with `head`. -1: no file of age has that start and size. */
+/* Returns the plain size of a file of file_bytes that begins with `head`. -1: no file of age has
+ * that start and size. */
 int64_t crypt_plain_bytes(const void *head, size_t head_bytes, uint64_t file_bytes);
 int crypt_file_plain_bytes(const char *path, uint64_t *out, struct err *err); /* needs no key */
 
@@ -69,7 +72,7 @@ int crypt_reader_read(struct crypt_reader *r, uint64_t offset_bytes, void *out, 
                       struct err *err);
 /* Gives up its processes and memory until the next read. */
 void crypt_reader_rest(struct crypt_reader *r);
-/* Likewise, and its jumps so far are no reason to hold the file in memory. */
+/* Rests the reader, and its jumps so far are no longer a reason to hold the file in memory. */
 void crypt_reader_reset(struct crypt_reader *r);
 void crypt_reader_close(struct crypt_reader *r); /* NULL is none */
 /* Whether one of the keys opens the file. It takes milliseconds at any size. */
@@ -77,7 +80,7 @@ int crypt_file_opens(const struct crypt_keys *k, const char *path, struct err *e
 
 /* ---- crypt_files.c. A file is encrypted if its name ends with CRYPT_SUFFIX. ---- */
 bool crypt_is_name(const char *path);
-/* Of the plain bytes of a file of either kind. */
+/* Passes the plain bytes of a file of either kind to the sink. */
 int crypt_file_pour(const struct crypt_keys *k, const char *path, crypt_sink *sink, void *arg,
                     struct err *err);
 int crypt_file_sha256(const struct crypt_keys *k, const char *path, uint64_t *size_bytes,
@@ -89,10 +92,10 @@ int crypt_file_copy(const struct crypt_keys *k, const char *from, const char *to
 typedef int crypt_visit(void *arg, const char *path, struct err *err);
 int crypt_folder_walk(const char *dir, crypt_visit *visit, void *arg, struct err *err);
 bool crypt_folder_is_encrypted(const char *dir); /* some file below it is; needs no key */
-/* Each file NAME becomes NAME.age below `to`. */
+/* Encrypts a folder: each file NAME becomes NAME.age below `to`. */
 int crypt_folder_encrypt(const struct crypt_keys *k, const char *from, const char *to,
                          struct err *err);
-/* The reverse, also of a checkpoint. Plain files are copied. */
+/* Decrypts a folder, also a checkpoint. Plain files are copied. */
 int crypt_folder_decrypt(const struct crypt_keys *k, const char *from, const char *to,
                          struct err *err);
 
@@ -114,7 +117,7 @@ struct crypt_scratch {
 bool crypt_is_in_memory(const char *path);
 int crypt_check_memory(struct err *err); /* ERR_USAGE: shm_dir() is on a disk */
 int crypt_scratch_open(struct crypt_scratch *s, struct err *err);
-/* The same, and the folder also goes at once if a signal ends this process. It forks. */
+/* Opens a scratch folder that also goes at once if a signal ends this process. It forks. */
 int crypt_scratch_open_guarded(struct crypt_scratch *s, struct err *err);
 void crypt_scratch_close(struct crypt_scratch *s); /* removes it */
 void crypt_scratch_sweep(void);

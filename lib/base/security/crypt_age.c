@@ -41,7 +41,8 @@ struct tidied {
     char path[CRYPT_KEYS_MAX][32];
 };
 
-/* Returns the path for age, which reports what is wrong with a file that stays as it is. */
+/* Returns a key's path for age: that of a tidied copy if needed. Age reports what is wrong with a
+ * file that stays as it is. */
 static const char *tidy_key(struct tidied *t, const char *path)
 {
     void *text = NULL;
@@ -62,8 +63,9 @@ static const char *tidy_key(struct tidied *t, const char *path)
     return t->path[t->count++];
 }
 
-/* No fork, which would stop a training process while its page tables are copied. In a session of
- * its own, age gets no Ctrl-C and cannot ask for a passphrase. Returns an errno value. */
+/* Starts age, and returns an errno value. No fork, which would stop a training process while its
+ * page tables are copied. In a session of its own, age gets no Ctrl-C and cannot ask for a
+ * passphrase. */
 static int spawn(struct age *a, const char **argv, const struct tidied *keys, int input, int output)
 {
     posix_spawn_file_actions_t files;

@@ -14,9 +14,9 @@ struct age {
     int socket; /* its output; when it encrypts, its input too */
     int errors;
 };
-/* A key file in the form that age accepts; *text: malloc. Returns 1 if it was saved in another. */
+/* Reads a key file in the form that age accepts; malloc. Returns 1 if it was saved in another. */
 int age_read_key(const char *path, void **text, size_t *size, struct err *err);
-/* Decrypts the file `input` with all keys. input -1: encrypts with the first. */
+/* Starts age to decrypt the file `input` with all keys. input -1: to encrypt with the first. */
 int age_start(struct age *a, const struct crypt_keys *k, int input, struct err *err);
 /* Waits for its end. words: its error, or "". The exit code is of no use, because a script or an
  * agent may have reaped the process. */

@@ -161,7 +161,7 @@ int crypt_file_copy(const struct crypt_keys *k, const char *from, const char *to
 }
 
 /* ---- folders ---- */
-/* The names are listed first, so a visit may add and remove files. */
+/* Visits each file below dir. The names are listed first, so a visit may add and remove files. */
 static int walk(const char *dir, unsigned depth, crypt_visit *visit, void *arg, struct err *err)
 {
     char path[PATH_MAX];

@@ -89,7 +89,7 @@ int crypt_keys_record(const struct crypt_keys *k, const char *run_dir, struct er
     return fs_publish_secret(&fs_real, path, text, n, err);
 }
 
-/* 1: dir is a run directory, with or without a record. */
+/* Reads the record of keys. Returns 1 if dir is a run directory, with or without a record. */
 static int read_record(const char *dir, struct crypt_keys *out, struct err *err)
 {
     char path[PATH_MAX + 32];
@@ -148,7 +148,8 @@ int crypt_keys_find(const char *path, struct crypt_keys *out, struct err *err)
     return crypt_keys_add_environment(out, err);
 }
 
-/* For a process that starts after the record has vanished. jobs/resolve.c writes that line. */
+/* Whether the stored spec has `encryption`, for a process that starts after the record has
+ * vanished. jobs/resolve.c writes that line. */
 static bool spec_has_keys(const char *run_dir)
 {
     char path[PATH_MAX + 32];

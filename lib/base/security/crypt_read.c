@@ -31,8 +31,8 @@ struct crypt_reader {
     uint8_t skipped[AGE_CHUNK_BYTES];
 };
 
-/* The header ends with a line "--- " and 43 characters. A nonce follows, then the chunks, each with
- * its tag. Only an empty file has an empty chunk. */
+/* Computes the size from age's format. The header ends with a line "--- " and 43 characters. A
+ * nonce follows, then the chunks, each with its tag. Only an empty file has an empty chunk. */
 int64_t crypt_plain_bytes(const void *head, size_t head_bytes, uint64_t file_bytes)
 {
     static const char first[] = "age-encryption.org/v1\n", last[] = "\n--- ";
@@ -49,7 +49,7 @@ int64_t crypt_plain_bytes(const void *head, size_t head_bytes, uint64_t file_byt
     return (int64_t)(body - (tag * ((body / chunk) + (rest != 0))));
 }
 
-/* Returns the descriptor. */
+/* Opens a file of age and finds its plain size. Returns the descriptor. */
 static int open_file(const char *path, uint64_t *plain_bytes, struct err *err)
 {
     char head[CRYPT_HEADER_BYTES_MAX];
@@ -114,7 +114,8 @@ static int start(struct crypt_reader *r, struct cursor *c, struct err *err)
     return rc < 0 ? err_wrap(err, "%s is encrypted", r->path) : 0;
 }
 
-/* The output of age has ended. An unknown error before the first byte does not count as damage. */
+/* Finds out why the output of age has ended. An unknown error before the first byte does not count
+ * as damage. */
 static int ended(const struct crypt_reader *r, struct cursor *c, struct err *err)
 {
     char words[AGE_WORDS_BYTES];
@@ -170,7 +171,8 @@ static struct cursor *least_used(struct crypt_reader *r)
     return best;
 }
 
-/* A scheduler's SIGTERM goes to all processes of a job, and age cannot ignore it. */
+/* Reads plain bytes, and starts age again if it was ended. A scheduler's SIGTERM goes to all
+ * processes of a job, and age cannot ignore it. */
 static int stream(struct crypt_reader *r, uint64_t from, uint8_t *out, size_t n, struct err *err)
 {
     int rc = ERR_TEMPORARY;

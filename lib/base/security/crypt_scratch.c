@@ -36,7 +36,7 @@ int crypt_check_memory(struct err *err)
                      shm_dir());
 }
 
-/* -1: it is in use, gone, or another user's. */
+/* Locks a folder, and returns its descriptor. -1: it is in use, gone, or another user's. */
 static int lock_folder(const char *path)
 {
     struct stat st;

@@ -17,7 +17,7 @@
 #define MATCH_BYTES_MAX 4096              /* ... which overlap by this */
 #define DESCRIPTORS_CLOSED 4096
 
-/* NULL: the pair is no mask. */
+/* Returns the name of a mask. NULL: the pair is no mask. */
 static const char *name_of(const struct secret *pair)
 {
     size_t n = strlen(SECRET_MASK);
@@ -155,7 +155,7 @@ static void write_out(int to, const char *bytes, size_t size)
     }
 }
 
-/* How many of the last bytes wait for the end of their line. */
+/* Returns how many of the last bytes wait for the end of their line. */
 static size_t open_line(const char *bytes, size_t size)
 {
     size_t n = 0;
@@ -164,7 +164,7 @@ static size_t open_line(const char *bytes, size_t size)
     return n < LINE_BYTES_MAX ? n : MATCH_BYTES_MAX;
 }
 
-/* Patterns see the bytes as they came, so that no mask spoils the match of another. */
+/* Copies and masks. Patterns see the bytes as they came, so that no mask spoils another's match. */
 void secrets_mask_stream(const struct secrets *s, int from, int to)
 {
     size_t room = 2 * LINE_BYTES_MAX + secrets_longest_mask(s), held = 0;
@@ -194,7 +194,7 @@ void secrets_mask_stream(const struct secrets *s, int from, int to)
     free(bytes);
 }
 
-/* It ends when the script has ended: signals for the script must not take its last words. */
+/* Masks a stream and exits, only after the script: signals for it must not take its last words. */
 void secrets_filter(const struct secrets *s, int from, int to)
 {
     sigset_t all;

@@ -5,9 +5,9 @@
 #include "lib/base/security/patterns.h"
 #include "lib/base/security/secrets.h"
 
-/* How many of the last bytes are the beginning of a masked text. */
+/* Returns how many of the last bytes are the beginning of a masked text. */
 size_t secrets_open_end(const struct secrets *s, const char *bytes, size_t size);
-/* As secrets_mask_text(), which compiles the patterns of `s` in each call. */
+/* Masks as secrets_mask_text() does, which compiles the patterns of `s` in each call. */
 char *secrets_mask_with(const struct secrets *s, const struct patterns *compiled, char *text);
 
 #endif

@@ -111,7 +111,7 @@ void patterns_close(struct patterns *p)
     free(p);
 }
 
-/* False: a pattern gave up. */
+/* Overwrites in `out` what matches in one line. False: a pattern gave up. */
 static bool mask_line(const struct patterns *p, pcre2_match_data *found, const char *line,
                       char *out, size_t size)
 {
@@ -129,8 +129,8 @@ static bool mask_line(const struct patterns *p, pcre2_match_data *found, const c
     return true;
 }
 
-/* Valid UTF-8 of the same length; malloc. A letter replaces each other byte, because in Latin-1 it
- * is most likely one. */
+/* Returns a copy in valid UTF-8 of the same length; malloc. A letter replaces each other byte,
+ * because in Latin-1 it is most likely one. */
 static char *valid_copy(const char *text, size_t size)
 {
     char *copy = calloc(size + 4, 1);

@@ -9,7 +9,7 @@
 #define PATTERNS_MAX 32
 #define PATTERN_BYTES_MAX 2000
 
-/* ERR_USAGE says what is wrong with it. */
+/* Checks a pattern. ERR_USAGE says what is wrong with it. */
 int pattern_check(const char *pattern, struct err *err);
 const char *pattern_name(const struct secret *pair); /* NULL: the pair is no pattern */
 bool patterns_exist(const struct secrets *s);

@@ -165,8 +165,8 @@ static bool has_any(const char *word, size_t bytes, const char *characters)
     return strcspn(word, characters) < bytes;
 }
 
-/* Keys and tokens mix letters and digits. So do paths, which a traceback needs: with a slash, only
- * a long word in Base64 counts. */
+/* Whether a word looks like a key or a token, which mix letters and digits. So do paths, which a
+ * traceback needs: with a slash, only a long word in Base64 counts. */
 static bool looks_random(const char *word, size_t bytes)
 {
     bool base64 = bytes >= BASE64_BYTES_MIN && *word != '/' && !has_any(word, bytes, "_.~-") &&
@@ -178,7 +178,7 @@ static bool looks_random(const char *word, size_t bytes)
            has_any(word, bytes, LETTERS) && (base64 || !has_any(word, bytes, "/"));
 }
 
-/* SCHEME://USER:PASSWORD@HOST; a token may stand in place of both. */
+/* Adds masks for SCHEME://USER:PASSWORD@HOST; a token may stand in place of both. True: it did. */
 static bool note_urls(struct secrets *s, const char *key, const char *value)
 {
     bool found = false;
@@ -195,7 +195,8 @@ static bool note_urls(struct secrets *s, const char *key, const char *value)
     return found;
 }
 
-/* METRIC_KEY=accuracy names a column, and masking that word would damage the output. */
+/* Whether a value is only an ordinary word. METRIC_KEY=accuracy names a column, and masking that
+ * word would damage the output. */
 static bool is_plain_word(const char *name, const char *value)
 {
     size_t n = strspn(value, "abcdefghijklmnopqrstuvwxyz_");

@@ -30,7 +30,7 @@ static bool begins_line(const char *word, size_t n)
     return false;
 }
 
-/* A terminal may have broken the last word of a line. */
+/* Writes a token's head with its lines restored. A terminal may have broken a line's last word. */
 static char *put_head(char *out, const char *at, const char *end)
 {
     unsigned count = 0;

@@ -7,12 +7,12 @@
 #define TOKEN_FILE_BYTES_MAX ((size_t)1 << 20)
 #define TOKEN_WORD "viaduct-token-1"
 
-/* The token in `text`, with the lines that it was written with; "" if there is none. From malloc.
- * A PEM block without its end is left out. Checks nothing else. */
+/* Returns the token in `text`, with the lines that it was written with; "" if there is none. From
+ * malloc. A PEM block without its end is left out. Checks nothing else. */
 char *token_text_restore(const char *text);
-/* The same of a file. */
+/* Reads a file's token, restored in the same way. */
 int token_text_read(const char *path, void **text, size_t *size, struct err *err);
-/* The reusable token of a recovery run, which follows in the same file. malloc; NULL: none. */
+/* Reads a recovery run's reusable token, which follows in the same file. malloc; NULL: none. */
 char *token_text_read_second(const char *path);
 
 #endif

@@ -29,7 +29,7 @@ static bool write_all(int fd, const char *bytes, size_t size)
     return true;
 }
 
-/* It allocates nothing, because a process without memory must still say so. */
+/* Filters and writes bytes. It allocates nothing: a process without memory must still say so. */
 static ssize_t on_write(void *cookie, const char *bytes, size_t size)
 {
     struct stream *s = cookie;

@@ -14,15 +14,15 @@
 
 /* Replaces stdout and stderr. main() calls it before anything prints. Allocates. */
 void console_open(void);
-/* From now on, stdout is JSON or YAML with quoted strings. A control character becomes \uXXXX, so
- * that a parser gets the exact name. */
+/* Declares that stdout is JSON or YAML with quoted strings from now on. A control character becomes
+ * \uXXXX, so that a parser gets the exact name. */
 void console_quote_stdout(void);
 
 /* Prints a text whose line breaks are meant. Its writer has made the names in it plain. */
 void console_lines(FILE *out, const char *text);
 void console_list(FILE *out, const char *title, const char *lines); /* and ends the last line */
 
-/* As fprintf, and the program's literals may hold commands for a terminal. */
+/* Prints as fprintf does, and the program's literals may hold commands for a terminal. */
 void console_command(FILE *out, const char *format, ...) __attribute__((format(printf, 2, 3)));
 /* Prints commands together with text that is plain already. */
 void console_raw(FILE *out, const char *text);
@@ -31,7 +31,7 @@ FILE *console_data(void);
 /* Prints a command's result, with a line feed. A file or a pipe gets a path in any encoding. */
 void console_path(const char *path);
 
-/* For console_calls.c. */
+/* Whether what is printed to that stream must be made plain. For console_calls.c. */
 bool console_guards(const FILE *out);
 int console_print(FILE *out, const char *format, va_list arguments)
     __attribute__((format(printf, 2, 0)));

@@ -13,11 +13,11 @@ struct plain_filter {
     unsigned held_bytes;
     char held[PLAIN_CHARACTER_BYTES]; /* the beginning of a character */
 };
-/* Takes one byte, and returns how many bytes it has put into `out`. Line feeds pass. */
+/* Filters one byte, and returns how many bytes it has put into `out`. Line feeds pass. */
 size_t plain_filter_put(struct plain_filter *f, char byte, char out[PLAIN_OUT_BYTES]);
 
-/* As vasprintf, and each %s that is no literal of the program becomes one line of plain text.
- * The format has no numbered arguments. Returns NULL without memory. */
+/* Formats as vasprintf does, and each %s that is no literal of the program becomes one line of
+ * plain text. The format has no numbered arguments. Returns NULL without memory. */
 char *plain_format(size_t *size, const char *format, va_list arguments)
     __attribute__((format(printf, 2, 0)));
 

@@ -24,7 +24,7 @@ struct rows {
 void rows_feed(struct rows *r, const char *bytes, size_t size);
 /* Finishes the rows above `top`, or all that have a text. */
 void rows_finish(struct rows *r, bool all);
-/* Returns `out`, without control characters and without blanks at its end. */
+/* Returns a row's text in `out`, without control characters and without blanks at its end. */
 const char *rows_text(const struct rows *r, unsigned index, char out[ROW_BYTES]);
 
 #endif

@@ -4,7 +4,7 @@
 
 #include <stddef.h>
 
-/* One word of a shell's command line. Returns its length. */
+/* Quotes one word of a shell's command line. Returns its length. */
 size_t shell_quote(char *out, size_t size, const char *word);
 
 #define SHELL_WORD_BYTES 4096

@@ -10,7 +10,7 @@
 bool text_file_decode(void **text, size_t *size);
 /* Drops the blanks at both ends of each line, and makes each line end an LF. Returns the same. */
 bool text_file_trim(char *text, size_t *size);
-/* The bytes of the blank or line end at `at`, or 0. A no-break space counts. */
+/* Returns the bytes of the blank or line end at `at`, or 0. A no-break space counts. */
 size_t text_file_blank_bytes(const char *at);
 
 #endif

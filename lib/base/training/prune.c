@@ -14,7 +14,7 @@ static bool has_usual_name(const struct tensor_desc *t)
     return false;
 }
 
-/* A tensor that two layers share is, in practice, an embedding that is also the head. */
+/* Whether two layers share a tensor. That is, in practice, an embedding that is also the head. */
 static bool is_tied(const struct layout *l, uint32_t tensor)
 {
     for (uint32_t t = tensor + 1; t < l->tensor_count; t++)
@@ -71,7 +71,8 @@ double prune_limit(double sparsity)
     return (1 + sparsity) / 2;
 }
 
-/* The first bin that stays. Bin 0 has the zeros, which are lost already. */
+/* Counts a block's magnitudes. Returns the first bin that stays. Bin 0 has the zeros, which are
+ * lost already. */
 static uint32_t count_block(uint32_t own[MAGNITUDE_BINS], const float *weights, uint32_t count,
                             double limit)
 {

@@ -31,10 +31,10 @@ static inline size_t sparse_table_bytes(uint32_t present)
 {
     return sizeof(uint32_t) * (1 + 2 * (size_t)present);
 }
-/* A table is its head and its entries, written in any order. */
+/* Writes a table's head. A table is its head and its entries, written in any order. */
 void sparse_put_head(uint8_t *table, uint32_t present);
 void sparse_put_entry(uint8_t *table, uint32_t entry, uint32_t block, uint32_t used);
-/* How a block with this `used` is encoded, and the size of its data. */
+/* Return how a block with this `used` is encoded, and the size of its data. */
 enum encoding sparse_encoding(const struct sparse_range *range, uint32_t block, uint32_t used);
 size_t sparse_data_bytes(const struct sparse_range *range, uint32_t block, uint32_t used);
 
@@ -48,7 +48,7 @@ struct sparse_reader {
  * compares reader->bytes with `size` unless more may follow. */
 bool sparse_open(struct sparse_reader *reader, struct sparse_range range, const void *bytes,
                  size_t size);
-/* The next block that is present; false after the last. */
+/* Reads the next block that is present; false after the last. */
 bool sparse_next(struct sparse_reader *reader, struct sparse_block *out);
 
 #endif

@@ -26,7 +26,7 @@ struct topk_shape topk_shape_of(uint64_t elems, double density)
 }
 
 /* ---- which elements are sent ---- */
-/* Has the order of the magnitudes, with NaN above all. */
+/* Returns a key that has the order of the magnitudes, with NaN above all. */
 static uint32_t key_of(float value)
 {
     uint32_t bits;
@@ -34,7 +34,7 @@ static uint32_t key_of(float value)
     return bits << 1;
 }
 
-/* The key of the *k-th largest value, digit by digit. Leaves in *k how many of the *k have it. */
+/* Finds the key of the *k-th largest value, digit by digit. *k becomes how many of them have it. */
 static uint32_t least_key(const float *values, uint32_t count, uint32_t *k)
 {
     uint32_t keys[TOPK_GROUP_ELEMS], least = 0;
@@ -58,7 +58,7 @@ static uint32_t least_key(const float *values, uint32_t count, uint32_t *k)
     return least;
 }
 
-/* The lower place wins a tie. Returns the number of places. */
+/* Picks the places of the k largest magnitudes, and returns their number. The lower wins a tie. */
 static uint32_t choose(const float *values, uint32_t count, uint32_t k, uint16_t *places)
 {
     uint32_t ties = MIN(k, count), chosen = 0;
@@ -75,8 +75,9 @@ static uint32_t choose(const float *values, uint32_t count, uint32_t k, uint16_t
     return chosen;
 }
 
-/* Of `counted` values among zeros; overwrites them. The upper half is added to the lower one until
- * one sum is left. A GPU can keep that order: python/viaduct/common/tensors/topk_codec.py. */
+/* Returns the mean of `counted` values among zeros, and overwrites them. The upper half is added to
+ * the lower one until one sum is left. A GPU can keep that order:
+ * python/viaduct/common/tensors/topk_codec.py. */
 static double mean_of(double *sums, uint32_t length, uint32_t counted)
 {
     if (length == 0 || counted == 0)

@@ -18,7 +18,7 @@ struct topk_shape {
     uint32_t width, k, low_bits, group_words;
 };
 
-/* elems > 0, 0 <= density <= 1 */
+/* Returns the shape of a tensor's code. elems > 0, 0 <= density <= 1. */
 struct topk_shape topk_shape_of(uint64_t elems, double density);
 /* Replaces `values` by what the code decodes to. A value that is not finite decodes to such. */
 void topk_encode(const struct topk_shape *shape, float *values, uint32_t *code);
