@@ -14,8 +14,9 @@ import harness
 TIMEOUT_S = 300
 NAMES = "abcdefgh"
 # The python3 of a run. It gives each site's parents that site's folder as their working folder.
+# The releases up to 688b4386, which tests/compat runs, call a parent viaduct.world.
 PYTHON = """#!/bin/sh
-case "$1 $2" in "-m viaduct.torchrun") ;; *) exec {python} "$@" ;; esac
+case "$1 $2" in "-m viaduct.torchrun" | "-m viaduct.world") ;; *) exec {python} "$@" ;; esac
 own={folder}/sites/$VIADUCT_SITE
 {enter} {python} "$@"
 """
@@ -25,11 +26,12 @@ MOUNT = ("exec unshare -rm sh -c 'mount --bind \"$0\" \"$PWD\" && cd \"$PWD\" &&
 CHANGE = 'cd "$own" && exec'
 # The same if programs are forks, which would not see a mount.
 FORKING = """#!/bin/sh
-case "$1 $2" in "-m viaduct.torchrun") shift 2 ;; *) exec {forking} "$@" ;; esac
+case "$1 $2" in "-m viaduct.torchrun" | "-m viaduct.world") ;; *) exec {forking} "$@" ;; esac
+parent=$2 && shift 2
 cd {folder}/sites/"$VIADUCT_SITE" || exit
 export TEST_SITECUSTOMIZE=1 TEST_PASS_SIGNALS=1
 case "$VIADUCT_SITE$LOCAL_RANK $1" in "{fresh} "*) ;; *.py) set -- {forking} "$@" ;; esac
-exec {python} -m viaduct.torchrun "$@"
+exec {python} -m "$parent" "$@"
 """
 
 

@@ -30,7 +30,7 @@ def build(code="", instead=""):
     source, facts = SOURCE.read_text(), ctypes.POINTER(Facts)
     assert not code or source.count(code) == 1, "the rule has moved"
     with tempfile.TemporaryDirectory(prefix="viaduct-test-") as folder:
-        subprocess.run(["cc", "-shared", "-fPIC", f"-I{SOURCE.parents[1]}", "-o", f"{folder}/core",
+        subprocess.run(["cc", "-shared", "-fPIC", f"-I{SOURCE.parents[3]}", "-o", f"{folder}/core",
                         "-xc", "-"], input=source.replace(code, instead) + LAYOUT, text=True,
                        check=True)
         core = ctypes.CDLL(f"{folder}/core")
