@@ -1,6 +1,6 @@
 """RUN/export/evaluation: questions and expected answers, stored so that a later model meets them.
 
-export/evaluation.c writes the kind `idx`, for built-in models.
+export/judge.c writes the kind `idx`, for built-in models.
 """
 from __future__ import annotations
 
