@@ -70,8 +70,7 @@ def test_a_library_without_a_pc_file_is_found_by_its_header(checkout, tmp_path):
 def test_a_warning_is_an_error_only_with_the_compiler_of_ci(checkout, tmp_path, words, builds):
     assert shutil.which("clang-22"), "run tests/deps.sh test"
     result = call("make", f"B={tmp_path}", f"{tmp_path}/lib/base/err.o", "NVCC=", *words,
-                  cwd=checkout,
-                  check=False, CPPFLAGS="-DTWICE=1 -DTWICE=2")
+                  cwd=checkout, check=False, CPPFLAGS="-DTWICE=1 -DTWICE=2")
     assert "TWICE" in result.stdout
     assert (result.returncode == 0) == builds
 
