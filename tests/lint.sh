@@ -129,6 +129,9 @@ for path in sys.argv[1:]:
         print(f"{path}:{why.lineno}: {why.msg} (Python 3.9)")
         continue
     nodes = list(ast.walk(tree))
+    for node in [n for n in nodes if isinstance(n, ast.Subscript) and isinstance(n.slice, ast.NamedExpr)]:
+        if node.slice.end_col_offset + 1 == node.end_col_offset:
+            print(f"{path}:{node.lineno}: an index with := needs parentheses (Python 3.9)")
     used = {n.id for n in nodes if isinstance(n, ast.Name)}
     for node in [n for n in nodes if isinstance(n, (ast.Import, ast.ImportFrom))]:
         names = [a.asname or a.name.split(".")[0] for a in node.names]

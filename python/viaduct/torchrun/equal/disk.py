@@ -150,7 +150,8 @@ class Disk:
             if self.changed_ns(path := self._restamped.popleft()) > self._read_before[path]:
                 self.new_writes.append(path)
         for _ in range(min(len(self._unsure), CONFIRMED_MAX)):
-            write = self.writes[path := self._unsure.popleft()]
+            path = self._unsure.popleft()
+            write = self.writes[path]
             with contextlib.suppress(OSError):
                 if os.stat(path).st_ctime_ns >= write.time_ns - TICK_NS:
                     self.take(write.rank, trace.encode(trace.WRITE, write.time_ns, path))
