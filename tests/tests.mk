@@ -1,5 +1,8 @@
 # The tests: their programs, and the targets that run them.
 
+# cmocka 2 deprecates macros whose successors Debian's cmocka lacks. It misspells its switch today.
+$B/tests/%.o: ALL_CFLAGS += -DCMOCKA_DISABLE_DEPRECTATION_WARNINGS -DCMOCKA_DISABLE_DEPRECATION_WARNINGS
+
 # Of the Python package: what needs no torch.
 PYTHON_UNITS := $(wildcard tests/unit/python/*_test.py)
 .PHONY: unit-python
