@@ -32,7 +32,7 @@ def test_the_run_shows_the_file_for_which_a_rank_waits_and_no_group_times_out(wo
     before, _, last = python.read_text().rstrip().rpartition("\n")
     held = f'{SCRIPTS / "held_parent.py"} {gate} "$@"'
     python.write_text("\n".join([before, "" if world.forking else "shift 2",
-                                 re.sub(r'(-m viaduct.torchrun )?"\$@"$', held, last)]))
+                                 re.sub(r'(-m "\$parent" )?"\$@"$', held, last)]))
     process = world.start()
     world.wait_for(lambda: "sees ['best.pt'] 4 MB" in world.output("b", 1))
     world.wait_for(lambda: "waits for best.pt" in harness.viaduct("status", world.dir).stdout)
