@@ -117,6 +117,9 @@ function restoreView() {
     if (e.matches('.scroll')) e.scrollTo(was.left || 0, was.top ?? (e.matches('.output') ? e.scrollHeight : 0));
     if (was.focus) e.focus({ preventScroll: true });
   });
+  /* The browser scrolls back late, and not always. A reload by the reader is left to it. */
+  if (KEPT.scrolled) scrollTo(...KEPT.scrolled);
+  history.replaceState({ ...KEPT, scrolled: null }, '');
 }
 /* A page from a disk may not read files. But it may load itself into a frame, which then only tells when it was made.
    A blind reload would end on an error page whenever the file is out of reach. */
@@ -147,7 +150,8 @@ function stayCurrent() {
     const seenAtOnce = Date.now() - sameAt < 5 * LOOK_MS;
     if (made === D.made) sameAt = Date.now();
     if (made === D.made || isPaused || isSelecting() || Date.now() - busyAt < QUIET_MS) return;
-    history.replaceState({ view: { ...KEPT.view, ...viewNow() }, clockAheadMs: seenAtOnce ? Date.now() - Date.parse(made) : KEPT.clockAheadMs }, '');
+    history.replaceState({ view: { ...KEPT.view, ...viewNow() }, scrolled: [scrollX, scrollY],
+      clockAheadMs: seenAtOnce ? Date.now() - Date.parse(made) : KEPT.clockAheadMs }, '');
     location.reload();
   }
   function everySecond() {

@@ -71,7 +71,7 @@ def test_an_open_page_follows_the_run(workspace, chromium):
     seen = shows(chromium, "lead", "Loss 1.500 .* step 13 of 20 Time left .* until about")
     assert seen["notices"] == "1 notice that no longer holds" and "1 restart" in seen["all"]
     assert seen["open"] == opened and "start 1: rank 1" in seen["output"]
-    shows(chromium, "y", "^40$")    # the browser scrolls back only after the page is ready
+    assert seen["y"] == 40
 
     world.release(13)
     assert [each.get("resolved") for each in world.ends(run)["notices"]] == [True]
