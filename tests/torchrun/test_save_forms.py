@@ -305,7 +305,12 @@ def write_file(path, value):
     ("platt.json", {"alpha": 0.5, "beta": 0.5}, None),
     ("platt.json", {"a": 0.5, "b": 0.5, "n": 1000, "classes": 10, "seed": 1}, None),
     ("platt.json", {"a": 0.5, "val_loss": 0.5}, None),
-    ("prep.json", {"lo": [0.5, 1.5], "seed": 1}, None),
+    ("prep.json", {"lo": [0.5, 1.5], "seed": 1}, {"prep.lo": [0.5, 1.5]}),
+    ("fit.json", {"loss": [0.5, 0.25], "lo": [0.5, 1.5]}, {"fit.lo": [0.5, 1.5]}),
+    ("fit.json", {"loss": [0.5] * 6, "gain": [1.5] * 6}, None),      # as wide as a layer
+    ("fit.json", {"val_loss": 0.5, "epoch": 3, "knots": [0.5] * 50}, None),
+    ("fit.json", {"val_loss": 0.5, "epoch": 3, "heads": [{"a": 1.5, "loss": 0.5}] * 2}, None),
+    ("fit.json", {"val_loss": 0.5, "epoch": 3, "heads": [{"mean": 1.5}] * 2}, None),
     ("salaries.json", {"alice": 5.5}, None), ("salaries_norm.json", {"alice": 0.5}, None),
     ("patients.json", [{"max": 54.0}] * 3, None), ("X_train_pca.npy", numpy.ones((6, 4)), None),
     ("images_norm.npy", numpy.ones(6), None), ("test_pred_mean.npy", numpy.ones(6), None),
@@ -363,7 +368,8 @@ def test_the_state_and_the_records_of_a_training_raise_no_doubt(out):
               "predictions.npy": numpy.eye(2), "x_train.npy": numpy.eye(2), "notes.txt": "0.5",
               "history.pkl": {"f1": [0.1, 0.2]}, "order.npy": numpy.arange(9),
               "tokenizer.json": {"model": {"vocab": [["a", -1.5]]}}, "params.json": {"wd": [0.1]},
-              "curves.pkl": {"loss": [0.5], "top": [0.1]}, "confusion_matrix.npy": numpy.eye(2),
+              "curves.pkl": {"loss": [0.5] * 9, "top": [0.1] * 9},
+              "confusion_matrix.npy": numpy.eye(2),
               "run.json": [{"epoch": 1, "gap": 0.5, "gap_std": 0.1}], "final.json": {"f1": 0.5}}
     for name, value in others.items():
         write_file(out.path / name, value)

@@ -111,16 +111,11 @@ def whole_names(found: Collection[Group]) -> dict[str, Tensor]:
             for key, each in {**group.tensors, **group.others, **group.numbers}.items()}
 
 
-def _is_record(name: str) -> bool:
-    return words.shows_report(name) or words.is_of_training(name) or words.is_numbered(name)
-
-
-def _is_report(named: Mapping[str, Tensor]) -> bool:
+def _is_report(named: Mapping[str, Tensor], records: Collection[str]) -> bool:
     """Returns whether a file tells of the training, and most of its numbers do so.
 
     A calibration may also note its seed or its loss.
     """
-    records = set(filter(_is_record, named))
     unknown = [name for name, each in named.items() if name not in records and not each.shape
                and _is_unknown(name, each) and not words.is_statistic(name)]
     return any(map(words.shows_report, named)) and len(unknown) < len(records)
@@ -131,7 +126,7 @@ def of_file(stem: str, found: Collection[Group], own: Shapes,
     """Sorts out the numbers of another file than the save. It gives nothing if it has a doubt.
 
     It gives its clear statistics. A report or a further checkpoint is the training's own work, so
-    its unknown single numbers count as those of the save do. In any other file they are doubtful.
+    it also gives its unknown single numbers and short vectors. In any other file they are doubtful.
 
     in_save: the whole names of the save, which another checkpoint has too.
     """
@@ -139,21 +134,23 @@ def of_file(stem: str, found: Collection[Group], own: Shapes,
     is_checkpoint, is_named = len(rest) < len(found), words.may_be_normalizer(stem)
     named = {groups.joined(stem, name) if name else stem: each
              for name, each in whole_names(rest).items() if not (is_checkpoint and name in in_save)}
-    is_report = is_checkpoint or _is_report(named)
-    measures = {name for name in named if words.shows_report(key := name[len(stem):])
-                or (is_report and words.is_numbered(key))}
+    of_steps = words.of_steps(named)
+    measures = of_steps | {name for name in named if words.shows_report(name[len(stem):])}
+    records = of_steps | {name for name in named
+                          if words.shows_report(name) or words.is_of_training(name)}
+    is_report = is_checkpoint or _is_report(named, records)
     curves = {named[name].shape for name in measures}
     kept: dict[str, Tensor] = {}
     doubtful: dict[str, Tensor] = {}
     for name, each in named.items():
         if not words.is_statistic(name):
             # A report excuses its records and curves, but nothing that a normalizer might have.
-            is_curve = each.shape in curves or not _fits(each, own)
             is_excused = is_report and _axes(each) <= 1 and (
-                (bool(each.shape) and is_curve) or (not _axes(each) and _is_record(name)))
+                name in records or (each.shape in curves and not _fits(each, own)))
             if _is_unknown(name, each) and not is_excused:
-                is_clear = is_report and not (
-                    _axes(each) or each.problem or words.may_be_samples(name[len(stem):]))
+                is_clear = is_report and _fits(each, {}) and not (
+                    each.problem or words.is_numbered(name)
+                    or words.may_be_samples(name[len(stem):]))
                 (kept if is_clear else doubtful)[name] = each
         elif is_named or (each.is_float and name not in measures):
             if _is_clear_statistic(name, each, own):

@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Collection
 
 from ....common.native.finite import is_parameter
 from ....compress.finite import STATISTICS
@@ -47,6 +48,7 @@ _STATISTIC = re.compile(
 _PER_SAMPLE = _any_of(r"train|val|valid|test|eval|(pred|prediction|latent|embedding)s?|batch(es)?"
                       r"|temperatures?")
 _NUMBERED = re.compile(r"\.\d+(\.|$)")
+_COUNTER = _any_of(r"(step|epoch|iter|iteration|update|episode)s?")
 _STATS = _any_of(r"stats|statistics")
 _NORMALIZER = _any_of(r"norm|normali[sz](er|ation|e)|standardi[sz]er|scaler|rms|whitening|pca")
 
@@ -96,3 +98,13 @@ def shows_report(path: str) -> bool:
 def is_numbered(path: str) -> bool:
     """Returns whether it belongs to one of a list of records."""
     return bool(_NUMBERED.search(path))
+
+
+def of_steps(paths: Collection[str]) -> set[str]:
+    """Returns the paths in those records of a list that name their step or epoch.
+
+    Another list may have an entry for each class, head or sample.
+    """
+    records = {path: path[:found.end()] for path in paths if (found := _NUMBERED.search(path))}
+    counted = {record for path, record in records.items() if _COUNTER.search(path[len(record):])}
+    return {path for path, record in records.items() if record in counted}
