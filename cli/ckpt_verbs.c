@@ -14,6 +14,7 @@
 #include "cli/cli.h"
 #include "cli/rehearsal/drill.h"
 #include "export/export.h"
+#include "lib/base/text/size_text.h"
 #include "lib/report/report.h"
 
 #define LIST_MAX 4096
@@ -338,8 +339,8 @@ static int convert(const struct args *a, bool json, struct err *err)
                "\"tensors\":%u}\n",
                bytes, from, quoted, done.files, step, done.tensors);
     else
-        printf("%s: step %llu, %u tensors, %.1f MB%s\n", file, step, done.tensors,
-               (double)bytes / 1e6, done.files > 1 ? ", in several files" : "");
+        printf("%s: step %llu, %u tensors, %s%s\n", file, step, done.tensors, SIZE_TEXT(bytes),
+               done.files > 1 ? ", in several files" : "");
     return 0;
 }
 

@@ -8,6 +8,7 @@
 #include <sys/mman.h>
 
 #include "lib/base/base.h"
+#include "lib/base/text/size_text.h"
 
 struct boxes {
     const struct layout *layout;
@@ -30,9 +31,9 @@ static void *map_box(size_t bytes, struct err *err)
                      MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
     if (box == MAP_FAILED) {
         err_set(err, ERR_NO_MEMORY,
-                "cannot map %.1f GB of address space for this rank's sums (%s); check "
+                "cannot map %s of address space for this rank's sums (%s); check "
                 "`ulimit -v` and vm.overcommit_memory",
-                (double)bytes / 1e9, errno_text(errno));
+                SIZE_TEXT(bytes), errno_text(errno));
         return NULL;
     }
     /* After each fork of a data loader, every page would be copied at its next write. */

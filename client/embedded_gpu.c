@@ -4,6 +4,7 @@
 #include <string.h>
 
 #include "client/embedded_private.h"
+#include "lib/base/text/size_text.h"
 
 #define VARIABLE "VIADUCT_GPU_OPTIMIZER"
 
@@ -75,9 +76,9 @@ static int move_to_gpu(struct embedded *e, struct ps_device_bytes need, struct e
     /* A longer batch or an evaluation may need more than the first step did. */
     if (e->gpu_optimizer == OPTIMIZER_AUTO && need.device > free_bytes / 2)
         return err_set(why, ERR_NO_MEMORY,
-                       "it needs %.1f MB, more than half of the GPU's free %.1f MB; to try anyway, "
+                       "it needs %s, more than half of the GPU's free %s; to try anyway, "
                        "set " VARIABLE "=on",
-                       (double)need.device / 1e6, (double)free_bytes / 1e6);
+                       SIZE_TEXT(need.device), SIZE_TEXT(free_bytes));
     TRY(coll_gpu_lend(group_gpu(e->config.group), need.device, need.pinned, &on_device, &pinned,
                       why));
     return ps_host_use_device(e->host, on_device, pinned, why);
@@ -97,8 +98,7 @@ static void place_shard(struct embedded *e)
         return;
     e->on_gpu = move_to_gpu(e, need, &why) == 0;
     if (e->on_gpu)
-        log_info(e->is->log, "the optimizer runs on the GPU, in %.1f MB",
-                 (double)need.device / 1e6);
+        log_info(e->is->log, "the optimizer runs on the GPU, in %s", SIZE_TEXT(need.device));
     else if (why.code == ERR_NO_MEMORY)
         log_warn(e->is->log, "the optimizer runs on the CPU, which is slower: %s", why.text);
     else

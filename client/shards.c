@@ -6,6 +6,7 @@
 #include <string.h>
 
 #include "client/client.h"
+#include "lib/base/text/size_text.h"
 
 /* ---- which blocks ---- */
 void rounds_configure(struct viaduct *v)
@@ -147,8 +148,8 @@ float *client_make_seed(const struct viaduct *v, struct err *err)
     if (seed)
         v->init(v->init_arg, v->is->plan.seed, seed);
     else
-        err_set(err, ERR_NO_MEMORY, "no memory for the first weights, %.1f GB",
-                (double)v->layout.elems * sizeof(float) / 1e9);
+        err_set(err, ERR_NO_MEMORY, "no memory for the first weights, %s",
+                SIZE_TEXT(v->layout.elems * sizeof(float)));
     return seed;
 }
 

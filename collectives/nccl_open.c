@@ -3,6 +3,7 @@
 
 #include "lib/base/base.h"
 #include "collectives/nccl.h"
+#include "lib/base/text/size_text.h"
 
 #define ALIGN_BYTES 256
 
@@ -147,10 +148,9 @@ static int check_room(const struct nccl *n, size_t needed_bytes, struct err *err
     if (reserve_bytes <= free_bytes && needed_bytes <= free_bytes - reserve_bytes)
         return 0;
     return err_set(err, ERR_NO_MEMORY,
-                   "they need at least %.1f MB; the GPU has %.1f MB free, and the program keeps "
-                   "%.1f MB of them for its activations",
-                   (double)needed_bytes / 1e6, (double)free_bytes / 1e6,
-                   (double)reserve_bytes / 1e6);
+                   "they need at least %s; the GPU has %s free, and the program keeps "
+                   "%s of them for its activations",
+                   SIZE_TEXT(needed_bytes), SIZE_TEXT(free_bytes), SIZE_TEXT(reserve_bytes));
 }
 
 static int allocate(struct nccl *n, struct err *err)

@@ -4,6 +4,7 @@
 #include <sys/resource.h>
 
 #include "lib/base/base.h"
+#include "lib/base/text/size_text.h"
 #include "run/resume/own_spec.h"
 #include "run/run.h"
 
@@ -62,8 +63,8 @@ int run_check_file_limits(const char *verb, const struct job_spec *spec, const c
                 verb, (unsigned long long)files.rlim_cur);
     if (bytes != UINT64_MAX)
         fprintf(stderr,
-                "viaduct %s: warning: `ulimit -f` limits each file to %.1f MB, also checkpoints, "
+                "viaduct %s: warning: `ulimit -f` limits each file to %s, also checkpoints, "
                 "logs and shared memory; a larger one can end the run\n",
-                verb, (double)bytes / 1e6);
+                verb, SIZE_TEXT(bytes));
     return 0;
 }

@@ -18,6 +18,7 @@
 #include "cli/doctor/doctor.h"
 #include "cli/export_needs.h"
 #include "collectives/collectives.h"
+#include "lib/base/text/size_text.h"
 #include "lib/device/device.h"
 #include "jobs/launch/launch.h"
 #include "lib/net/net.h"
@@ -66,9 +67,9 @@ static enum state probe_memory(struct look *l)
     uint64_t all = l->machine->memory_bytes, one = l->machine->process_bytes;
     char text[80] = "";
     if (one < all)
-        snprintf(text, sizeof text, "; limit per process: %.1f GiB (ulimit -v, ulimit -d)",
-                 (double)one / MIB / 1024);
-    FOUND(l, "%.1f GiB available to %s%s", (double)all / MIB / 1024, l->machine->memory_of, text);
+        snprintf(text, sizeof text, "; limit per process: %s (ulimit -v, ulimit -d)",
+                 SIZE_TEXT(one));
+    FOUND(l, "%s available to %s%s", SIZE_TEXT(all), l->machine->memory_of, text);
     return (double)MIN(all, one) >= 1024 * MIB ? OK : TOO_SMALL;
 }
 
@@ -86,7 +87,7 @@ static enum state free_space(struct look *l, const char *path, double least_mib)
     if (statvfs(path, &s) < 0 || access(path, W_OK) < 0)
         return FOUND(l, "%s is not writable", path), MISSING;
     double mib = (double)s.f_bavail * (double)s.f_frsize / MIB;
-    FOUND(l, "%.1f GiB free", mib / 1024);
+    FOUND(l, "%s free", SIZE_TEXT(mib * MIB));
     return mib >= least_mib ? OK : TOO_SMALL;
 }
 
@@ -134,8 +135,8 @@ static enum state probe_disk(struct look *l)
     struct err err = ERR_INIT;
     if (speed > 0)
         snprintf(l->found + n, sizeof l->found - n,
-                 " in this folder (%s), write speed with sync %.0f MiB/s", fs_type_name(".", type),
-                 speed);
+                 " in this folder (%s), write speed with sync %s/s", fs_type_name(".", type),
+                 SIZE_TEXT(speed * MIB));
     if (state != MISSING && fs_probe(".", &err) < 0)
         return FOUND(l, "%.200s", err.text), MISSING;
     n = strlen(l->found);

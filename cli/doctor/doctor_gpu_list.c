@@ -3,9 +3,9 @@
 
 #include "lib/base/base.h"
 #include "cli/doctor/doctor_gpus.h"
+#include "lib/base/text/size_text.h"
 #include "lib/device/device.h"
 
-#define GIB 0x1p30
 
 int doctor_open_gpu(unsigned index, struct device **out, struct err *err)
 {
@@ -54,9 +54,9 @@ void doctor_list_gpus(bool json)
                    i ? "," : "", name, (unsigned long long)g->memory_bytes, g->capability, g->pci,
                    cores, nic, peers);
         else
-            printf("%26scuda:%u %s, %.0f GiB, capability %u.%u, cores %s, NIC %s, peers %s\n", "",
-                   i, g->name, (double)g->memory_bytes / GIB, g->capability / 10,
-                   g->capability % 10, *cores ? cores : "unknown",
-                   *near[i].nic ? near[i].nic : "none", *peers ? peers : "none");
+            printf("%26scuda:%u %s, %s, capability %u.%u, cores %s, NIC %s, peers %s\n", "", i,
+                   g->name, SIZE_TEXT(g->memory_bytes), g->capability / 10, g->capability % 10,
+                   *cores ? cores : "unknown", *near[i].nic ? near[i].nic : "none",
+                   *peers ? peers : "none");
     }
 }

@@ -9,6 +9,7 @@
 #include "cli/doctor/doctor.h"
 #include "cli/export_needs.h"
 #include "jobs/launch/launch.h"
+#include "lib/base/text/size_text.h"
 #include "lib/store/store.h"
 
 #define PYTHON_MS 180000 /* PyTorch loads slowly from a network file system */
@@ -216,8 +217,7 @@ static void check_shared_memory(struct checkup *c, const struct role *r)
     struct finding *f = doctor_add(c, "shared memory", true, "the state that survives a restart");
     struct err err = ERR_INIT;
     uint64_t bytes = shm_room(shm_dir());
-    SET(f->found, "%.1f GiB free in %.400s; `viaduct plan` shows the need",
-        (double)bytes / (1 << 30), shm_dir());
+    SET(f->found, "%s free in %.400s; `viaduct plan` shows the need", SIZE_TEXT(bytes), shm_dir());
     if (!bytes)
         err_set(&err, ERR_IO, "%s is full, or not writable", shm_dir());
     if (!bytes || (r->spec->encryption.key && crypt_check_memory(&err) < 0)) {

@@ -8,7 +8,6 @@
 #include "lib/base/text/size_text.h"
 #include "coordinator/plan/plan_private.h"
 
-#define MB(n) ((double)(n) / 1e6)
 #define S(n) ((n) == 1 ? "" : "s")
 
 static void reason(struct run_plan *p, const char *fmt, ...) __attribute__((format(printf, 2, 3)));
@@ -54,10 +53,10 @@ static void explain_time(struct run_plan *p)
         reason(p, "computing takes %.2f ms: a rank of %s computes %u lane%s in sequence",
                p->compute_ms, p->site[widest].name, most, S(most));
     reason(p,
-           "synchronization takes %.2f ms: %.2f ms transfer (%.1f GB/s through a local socket, "
+           "synchronization takes %.2f ms: %.2f ms transfer (%s/s through a local socket, "
            "measured), %.2f ms optimizer at every replica (measured), %.1f ms for %d messages in "
            "sequence (%.1f ms each, assumed)",
-           p->step_ms - p->compute_ms, p->link_ms, b->link_bytes_per_second / 1e9, p->apply_ms,
+           p->step_ms - p->compute_ms, p->link_ms, SIZE_TEXT(b->link_bytes_per_second), p->apply_ms,
            p->hops_ms, PLAN_HOPS, PLAN_HOP_MS);
 }
 
@@ -189,10 +188,10 @@ static void explain_memory(struct run_plan *p, const struct job_spec *spec)
     }
     if (here > p->machine.memory_bytes && p->shapes.parameters) /* it may be planned elsewhere */
         reason(p,
-               "the machine that starts the run needs %.0f GB for %s; %s has only %.0f GB, which "
+               "the machine that starts the run needs %s for %s; %s has only %s, which "
                "is enough to plan",
-               (double)here / 1e9, job_has_hub(spec) ? "the hub" : "the sites with `via: local`",
-               p->machine.memory_of, (double)p->machine.memory_bytes / 1e9);
+               SIZE_TEXT(here), job_has_hub(spec) ? "the hub" : "the sites with `via: local`",
+               p->machine.memory_of, SIZE_TEXT(p->machine.memory_bytes));
     else if (here > p->machine.memory_bytes)
         reason(p,
                "limit: does NOT fit: the run needs about %.0f MB, but the limit of %s is %.0f MB; "
@@ -228,10 +227,10 @@ static void explain_limits(struct run_plan *p)
     for (uint32_t i = 0; i < p->site_count; i++)
         if (p->site[i].memory_per_rank_bytes > p->machine.process_bytes && !p->site[i].later) {
             reason(p,
-                   "limit: does NOT fit: a rank of %s needs about %.0f MB, but the limit per "
-                   "process is %.0f MB here; raise ulimit -v and ulimit -d",
-                   p->site[i].name, MB(p->site[i].memory_per_rank_bytes),
-                   MB(p->machine.process_bytes));
+                   "limit: does NOT fit: a rank of %s needs about %s, but the limit per "
+                   "process is %s here; raise ulimit -v and ulimit -d",
+                   p->site[i].name, SIZE_TEXT(p->site[i].memory_per_rank_bytes),
+                   SIZE_TEXT(p->machine.process_bytes));
             return;
         }
 }
@@ -253,11 +252,11 @@ static void explain_own_sites(struct run_plan *p, const struct job_spec *spec)
         if (s->ranks == 0)
             continue;
         reason(p,
-               "memory of a rank of %s: %.0f MB for the script in plain PyTorch (measured), %s "
+               "memory of a rank of %s: %s for the script in plain PyTorch (measured), %s "
                "for two seals of its state, %s for sums that it sends and receives, and "
                "at times %s for sums that it keeps for a restart",
-               s->name, MB(m->plain_bytes), SIZE_TEXT(m->seal_bytes), SIZE_TEXT(m->box_bytes),
-               SIZE_TEXT(m->journal_bytes));
+               s->name, SIZE_TEXT(m->plain_bytes), SIZE_TEXT(m->seal_bytes),
+               SIZE_TEXT(m->box_bytes), SIZE_TEXT(m->journal_bytes));
         if (s->measured_ranks != s->ranks)
             reason(p,
                    "limit: %s has %u ranks, but one was measured alone, with the whole state. "
@@ -267,19 +266,19 @@ static void explain_own_sites(struct run_plan *p, const struct job_spec *spec)
     }
     if (shared_here > room)
         reason(p,
-               "limit: does NOT fit: the sites of this machine need %.0f MB in %s, which has %.0f "
-               "MB free; enlarge it (docker: --shm-size), or set VIADUCT_SHM_DIR",
-               MB(shared_here), shm_dir(), MB(room));
+               "limit: does NOT fit: the sites of this machine need %s in %s, which has %s "
+               "free; enlarge it (docker: --shm-size), or set VIADUCT_SHM_DIR",
+               SIZE_TEXT(shared_here), shm_dir(), SIZE_TEXT(room));
 }
 
 static void explain_own(struct run_plan *p, const struct job_spec *spec)
 {
     reason(p,
            "the script made %u step%s here. A step takes %.2f ms to compute, %.2f ms to seal, "
-           "%.2f ms to move sums (%.1f GB/s through a local socket), and %.2f ms for messages in "
+           "%.2f ms to move sums (%s/s through a local socket), and %.2f ms for messages in "
            "sequence (assumed). Evaluations and checkpoints are not included",
            p->own.measured_steps, S(p->own.measured_steps), p->compute_ms, p->own.seal_ms,
-           p->link_ms, p->probe.link_bytes_per_second / 1e9, p->hops_ms);
+           p->link_ms, SIZE_TEXT(p->probe.link_bytes_per_second), p->hops_ms);
     if (sites_there(p) > 1) {
         reason(p,
                "%" PRIu64 " of the %" PRIu64 " parameters had gradients, and only those cross the "
@@ -351,9 +350,9 @@ void plan_explain_gpus(struct run_plan *p)
         any = any || g->needed_bytes;
         if (g->smallest.memory_bytes && g->needed_bytes > g->smallest.memory_bytes)
             reason(p,
-                   "limit: does NOT fit: a GPU of %s needs about %.0f MB and has %.0f MB; use "
+                   "limit: does NOT fit: a GPU of %s needs about %s and has %s; use "
                    "fewer ranks per GPU, or %s",
-                   s->name, MB(g->needed_bytes), MB(g->smallest.memory_bytes),
+                   s->name, SIZE_TEXT(g->needed_bytes), SIZE_TEXT(g->smallest.memory_bytes),
                    p->mode != MODE_LANES ? "a smaller batch_size in the script, or FSDP2"
                                          : "more train.lanes");
         if (g->missing)

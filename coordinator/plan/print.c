@@ -257,8 +257,8 @@ static void print_sites(const struct run_plan *p, FILE *out)
                 p->lanes);
     if (p->script)
         fprintf(out, "  ranks run: %s\n", p->script);
-    fprintf(out, "  machine: %s, %u cores, %.1f GB, %s kernels\n", p->machine.cpu_name,
-            p->machine.cores, (double)p->machine.memory_bytes / 1e9, engine_kernels());
+    fprintf(out, "  machine: %s, %u cores, %s, %s kernels\n", p->machine.cpu_name, p->machine.cores,
+            SIZE_TEXT(p->machine.memory_bytes), engine_kernels());
     int via_width = 7;
     for (uint32_t i = 0; i < p->site_count; i++)
         via_width = MAX(via_width, (int)strlen(p->site[i].via));

@@ -7,6 +7,7 @@
 #include <unistd.h>
 
 #include "lib/base/base.h"
+#include "lib/base/text/size_text.h"
 #include "run/live/live_export.h"
 #include "lib/report/report.h"
 
@@ -233,7 +234,7 @@ void live_line(const char *json, unsigned width, char *out, size_t size)
         ADD(rows[i].rate && copies < replicas, "  checkpoint copies %.0f/%.0f", copies, replicas);
         sites_text(json_object_get(s, "sites"), rows[i].sites, sites, sizeof sites);
         ADD(!ends, "%s", sites);
-        ADD(rows[i].wan && running && wan > 0, "  WAN %.1f MB/s", wan / 1e6);
+        ADD(rows[i].wan && running && wan > 0, "  WAN %s/s", SIZE_TEXT(wan));
 #undef ADD
         if (!width || n <= width)
             break;
@@ -512,8 +513,8 @@ static void print_gate(FILE *out, const char *run_dir, const json_t *export)
                 strcmp(string(m, "method"), "float") == 0)
                 continue;
             const char *word = !*string(m, "metric") ? "" : passed ? "passed: " : "failed: ";
-            fprintf(out, "  %-18s %s%s (%s, %.1f MB): %s\n", "gate", word, string(m, "format"),
-                    string(m, "method"), number(m, "bytes") / 1e6, string(m, "text"));
+            fprintf(out, "  %-18s %s%s (%s, %s): %s\n", "gate", word, string(m, "format"),
+                    string(m, "method"), SIZE_TEXT(number(m, "bytes")), string(m, "text"));
         }
     if (json_is_object(gate) && !json_object_get(export, "models"))
         fprintf(out, "  %-18s %s: accuracy %+.4f, lower 95 %% bound %+.4f, allowed %+.4f\n", "gate",

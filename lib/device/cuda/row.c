@@ -3,10 +3,10 @@
 #include <string.h>
 
 #include "lib/base/plugin.h"
+#include "lib/base/text/size_text.h"
 #include "lib/device/cuda/plugin.h"
 #include "lib/device/cuda/products.h"
 
-#define MEGABYTE 1048576.0
 
 static int gpu_open(struct device *d, struct err *err)
 {
@@ -44,9 +44,8 @@ static int alloc_zeroed(struct device *d, size_t size_bytes, void **out, struct 
         char what[128] = "allocate memory";
         size_t free_bytes, total_bytes;
         if (cu.cuMemGetInfo(&free_bytes, &total_bytes) == CUDA_SUCCESS)
-            snprintf(what, sizeof what, "allocate %.1f MB with %.0f of %.0f MB free",
-                     (double)size_bytes / MEGABYTE, (double)free_bytes / MEGABYTE,
-                     (double)total_bytes / MEGABYTE);
+            snprintf(what, sizeof what, "allocate %s with %s of %s free", SIZE_TEXT(size_bytes),
+                     SIZE_TEXT(free_bytes), SIZE_TEXT(total_bytes));
         return cuda_check(d, r, what, err);
     }
     r = cu.cuMemsetD8Async(p, 0, size_bytes, g->zeroing);
@@ -90,9 +89,9 @@ static int check_pinning(struct device *d, CUresult r, size_t size_bytes, struct
 {
     if (r == CUDA_ERROR_OUT_OF_MEMORY)
         return err_set(err, ERR_NO_MEMORY,
-                       "cannot pin %.1f MB of host memory for cuda:%u; give the job more memory, "
+                       "cannot pin %s of host memory for cuda:%u; give the job more memory, "
                        "or raise `ulimit -l`",
-                       (double)size_bytes / MEGABYTE, d->index);
+                       SIZE_TEXT(size_bytes), d->index);
     return cuda_check(d, r, "pin host memory", err);
 }
 
