@@ -98,7 +98,7 @@ static const struct refusal {
         {"FAKE_CUDA_FAIL=cuDevicePrimaryCtxRetain:1:46", ERR_CONFLICT, "exclusive mode"},
         {"FAKE_CUDA_FAIL=cuModuleLoadData:2:222", ERR_CONFLICT, "CUDA_ARCHS"},
         {"FAKE_CUDA_FAIL=cuMemHostAlloc:1:2", ERR_NO_MEMORY, "ulimit -l"},
-        {"FAKE_CUDA_MEMORY_MB=0", ERR_NO_MEMORY, "0 of 0 MB free"},
+        {"FAKE_CUDA_MEMORY_MB=0", ERR_NO_MEMORY, "0 B of 0 B free"},
 },
   *refusal;
 

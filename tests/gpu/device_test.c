@@ -173,7 +173,7 @@ static void continues_after_out_of_memory(void **state)
     (void)state;
     void *p;
     assert_int_equal(device_alloc(d, 64 * list.gpu[0].memory_bytes, &p, &e), ERR_NO_MEMORY);
-    assert_non_null(strstr(e.text, "MB free"));
+    assert_non_null(strstr(e.text, "B free"));
     expect(s, x, 0);
 }
 
