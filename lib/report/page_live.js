@@ -120,6 +120,7 @@ function restoreView() {
   /* The browser scrolls back late, and not always. A reload by the reader is left to it. */
   if (KEPT.scrolled) scrollTo(...KEPT.scrolled);
   history.replaceState({ ...KEPT, scrolled: null }, '');
+  addEventListener('load', () => setTimeout(() => { history.scrollRestoration = 'auto'; }));
 }
 /* A page from a disk may not read files. But it may load itself into a frame, which then only tells when it was made.
    A blind reload would end on an error page whenever the file is out of reach. */
@@ -152,6 +153,7 @@ function stayCurrent() {
     if (made === D.made || isPaused || isSelecting() || Date.now() - busyAt < QUIET_MS) return;
     history.replaceState({ view: { ...KEPT.view, ...viewNow() }, scrolled: [scrollX, scrollY],
       clockAheadMs: seenAtOnce ? Date.now() - Date.parse(made) : KEPT.clockAheadMs }, '');
+    history.scrollRestoration = 'manual';
     location.reload();
   }
   function everySecond() {
