@@ -2,7 +2,7 @@
 
 usage: python3 -m viaduct.common.rehearsal.plain_torchrun TORCHRUN_ARG...
 
-VIADUCT_RANK_VARIABLES has two JSON objects for the environment of the ranks, which may hold
+VIADUCT_PLAIN_VARIABLES has two JSON objects for the environment of the ranks, which may hold
 secrets. torchrun itself starts without them, so that it stays as it is. The second one has
 defaults, which count only if there is no GPU.
 """
@@ -19,7 +19,7 @@ from ... import rendezvous
 
 
 def main(*words: str) -> None:
-    variables, cpu_defaults = json.loads(os.environ.pop("VIADUCT_RANK_VARIABLES"))
+    variables, cpu_defaults = json.loads(os.environ.pop("VIADUCT_PLAIN_VARIABLES"))
     # torchrun shares this store. Its own would listen on all addresses.
     os.environ.update(RANK="0", MASTER_ADDR=rendezvous.LOOPBACK, MASTER_PORT="0")
     rendezvous.prepare()

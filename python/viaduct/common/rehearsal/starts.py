@@ -72,7 +72,7 @@ def under_torchrun(orders: Orders, folder: Path, command: Sequence[str],
                    ) -> contextlib.AbstractContextManager[subprocess.Popen[bytes]]:
     """Runs the command with the ranks of all sites. before: a program that starts each rank."""
     env = {"GLOO_SOCKET_IFNAME": "lo", "NCCL_SOCKET_IFNAME": "=lo", **os.environ,
-           "VIADUCT_RANK_VARIABLES": json.dumps([variables, cpu_defaults or {}])}
+           "VIADUCT_PLAIN_VARIABLES": json.dumps([variables, cpu_defaults or {}])}
     if any(site.get("gpus") == 0 for site in orders.sites):
         env["CUDA_VISIBLE_DEVICES"] = ""
     return _running([orders.python, "-m", "viaduct.common.rehearsal.plain_torchrun",
