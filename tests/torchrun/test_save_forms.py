@@ -305,8 +305,10 @@ def write_file(path, value):
     ("platt.json", {"alpha": 0.5, "beta": 0.5}, None),
     ("platt.json", {"a": 0.5, "b": 0.5, "n": 1000, "classes": 10, "seed": 1}, None),
     ("platt.json", {"a": 0.5, "val_loss": 0.5}, None),
-    ("prep.json", {"lo": [0.5, 1.5], "seed": 1}, {"prep.lo": [0.5, 1.5]}),
-    ("fit.json", {"loss": [0.5, 0.25], "lo": [0.5, 1.5]}, {"fit.lo": [0.5, 1.5]}),
+    ("prep.json", {"lo": [0.5, 1.5], "seed": 1}, None),
+    ("fit.json", {"loss": [0.5, 0.25], "lo": [0.5, 1.5]}, None),
+    ("params.json", {"lo": [0.5, 1.5]}, None), ("fit_report.json", {"gain": [1.5] * 6}, None),
+    ("fit.json", [{"temperature": 1.5, "n_iter": 12}] * 2, None),
     ("fit.json", {"loss": [0.5] * 6, "gain": [1.5] * 6}, None),      # as wide as a layer
     ("fit.json", {"val_loss": 0.5, "epoch": 3, "knots": [0.5] * 50}, None),
     ("fit.json", {"val_loss": 0.5, "epoch": 3, "heads": [{"a": 1.5, "loss": 0.5}] * 2}, None),
@@ -370,6 +372,8 @@ def test_the_state_and_the_records_of_a_training_raise_no_doubt(out):
               "tokenizer.json": {"model": {"vocab": [["a", -1.5]]}}, "params.json": {"wd": [0.1]},
               "curves.pkl": {"loss": [0.5] * 9, "top": [0.1] * 9},
               "confusion_matrix.npy": numpy.eye(2),
+              "a.json": [{"it": 1, "loss": 0.5, "gap": 0.5}] * 3,
+              "b.json": {"loss": [0.5] * 6, "dice": [0.5] * 6, "top1": [0.5] * 6},
               "run.json": [{"epoch": 1, "gap": 0.5, "gap_std": 0.1}], "final.json": {"f1": 0.5}}
     for name, value in others.items():
         write_file(out.path / name, value)

@@ -126,7 +126,7 @@ def of_file(stem: str, found: Collection[Group], own: Shapes,
     """Sorts out the numbers of another file than the save. It gives nothing if it has a doubt.
 
     It gives its clear statistics. A report or a further checkpoint is the training's own work, so
-    it also gives its unknown single numbers and short vectors. In any other file they are doubtful.
+    its unknown single numbers count as those of the save do. In any other file they are doubtful.
 
     in_save: the whole names of the save, which another checkpoint has too.
     """
@@ -139,17 +139,18 @@ def of_file(stem: str, found: Collection[Group], own: Shapes,
     records = of_steps | {name for name in named
                           if words.shows_report(name) or words.is_of_training(name)}
     is_report = is_checkpoint or _is_report(named, records)
-    curves = {named[name].shape for name in measures}
+    curves = {named[name].shape for name in measures if _axes(named[name])}
     kept: dict[str, Tensor] = {}
     doubtful: dict[str, Tensor] = {}
     for name, each in named.items():
         if not words.is_statistic(name):
             # A report excuses its records and curves, but nothing that a normalizer might have.
-            is_excused = is_report and _axes(each) <= 1 and (
-                name in records or (each.shape in curves and not _fits(each, own)))
+            is_excused = is_report and _axes(each) <= 1 and (name in measures or (
+                (name in records or each.shape in curves)
+                and not (_axes(each) and _fits(each, own))))
             if _is_unknown(name, each) and not is_excused:
-                is_clear = is_report and _fits(each, {}) and not (
-                    each.problem or words.is_numbered(name)
+                is_clear = is_report and not (
+                    _axes(each) or each.problem or words.is_numbered(name)
                     or words.may_be_samples(name[len(stem):]))
                 (kept if is_clear else doubtful)[name] = each
         elif is_named or (each.is_float and name not in measures):

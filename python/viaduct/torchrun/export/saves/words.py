@@ -32,7 +32,7 @@ _SETTINGS = _any_of(r"(arg|config|cfg|hparam|hyper_?parameter|option|setting|fla
 # One of these among the names of a file shows that it is a report, or has settings.
 _REPORT = _any_of(_MEASURES + r"|(epoch|step|iter|iteration|reward|timing|seed)s?|betas|f1|auc"
                   r"|r?mse|mae|bleu|rouge|wer|m?iou|precision|recall|summary|report|progress"
-                  r"|runtime|dropout|batch_size|weight_decay|^params")
+                  r"|top_?[15]|dice|psnr|ssim|auroc|runtime|dropout|batch_size|weight_decay|^params")
 _DATA = (r"(sample|example|input|output|target|label|image|img|prompt|prediction|pred|logit|feature"
          r"|latent|observation|episode|transition|rollout|dataset|loader|dataloader|sampler|cache"
          r"|queue|row)s?|batch(es)?|noise|replay|buffer|memory|data|obs|x|y|z")
@@ -48,7 +48,9 @@ _STATISTIC = re.compile(
 _PER_SAMPLE = _any_of(r"train|val|valid|test|eval|(pred|prediction|latent|embedding)s?|batch(es)?"
                       r"|temperatures?")
 _NUMBERED = re.compile(r"\.\d+(\.|$)")
-_COUNTER = _any_of(r"(step|epoch|iter|iteration|update|episode)s?")
+# The place in a training. `n_iter` and `best_epoch` may also describe a fitted calibration.
+_COUNTER = re.compile(r"(global|train)?_?(step|epoch|it|iter|iteration|round|update|episode)",
+                      re.IGNORECASE)
 _STATS = _any_of(r"stats|statistics")
 _NORMALIZER = _any_of(r"norm|normali[sz](er|ation|e)|standardi[sz]er|scaler|rms|whitening|pca")
 
@@ -106,5 +108,6 @@ def of_steps(paths: Collection[str]) -> set[str]:
     Another list may have an entry for each class, head or sample.
     """
     records = {path: path[:found.end()] for path in paths if (found := _NUMBERED.search(path))}
-    counted = {record for path, record in records.items() if _COUNTER.search(path[len(record):])}
+    counted = {record for path, record in records.items()
+               if _COUNTER.fullmatch(path[len(record):])}
     return {path for path, record in records.items() if record in counted}
