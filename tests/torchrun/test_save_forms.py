@@ -301,6 +301,10 @@ def write_file(path, value):
     ("platt.json", {"temp": 1.5, "val_loss": 0.5, "f1": 0.5, "epoch": 3}, {"platt.temp": 1.5}),
     ("full.pt", {"model": {"weight": torch.eye(2)}, "T": torch.tensor([1.5]), "best_acc": 0.5},
      {"full.T": [1.5]}),
+    ("metrics.json", {"val_acc": 0.5, "ece": 0.5, "temperature": 1.5},
+     {"metrics.temperature": 1.5}),
+    ("results.json", {"fit": {"threshold": 0.5}, "kl": [0.5]}, {"results.fit.threshold": 0.5}),
+    ("fit.json", {"temperature": 1.5, "ece_before": 0.5}, {"fit.temperature": 1.5}),
     ("platt.json", {"input_offset": 1.5, "val_loss": 0.5, "epoch": 3}, None),
     ("platt.json", {"alpha": 0.5, "beta": 0.5}, None),
     ("platt.json", {"a": 0.5, "b": 0.5, "n": 1000, "classes": 10, "seed": 1}, None),
@@ -372,6 +376,7 @@ def test_the_state_and_the_records_of_a_training_raise_no_doubt(out):
               "tokenizer.json": {"model": {"vocab": [["a", -1.5]]}}, "params.json": {"wd": [0.1]},
               "curves.pkl": {"loss": [0.5] * 9, "top": [0.1] * 9},
               "confusion_matrix.npy": numpy.eye(2),
+              "all_results.json": {"eval_reward_std": 0.5, "total_flos": 1e9, "kl": [0.5] * 6},
               "a.json": [{"it": 1, "loss": 0.5, "gap": 0.5}] * 3,
               "b.json": {"loss": [0.5] * 6, "dice": [0.5] * 6, "top1": [0.5] * 6},
               "run.json": [{"epoch": 1, "gap": 0.5, "gap_std": 0.1}], "final.json": {"f1": 0.5}}

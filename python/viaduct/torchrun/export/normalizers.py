@@ -35,11 +35,14 @@ def _of_file(source: Source, path: str, own: extras.Shapes,
         return {}, words.is_statistic(stem)
     if suffix in UNREAD_TEXT:
         return {}, words.is_statistic(stem)
-    if not is_named and (suffix not in READ or words.is_of_training(stem)
-                         or choice.BESIDE.fullmatch(stem + suffix)):
+    has_results = not is_named and suffix == ".json" and bool(words.RESULTS.search(stem))
+    if not (is_named or has_results) and (suffix not in READ or words.is_of_training(stem)
+                                          or choice.BESIDE.fullmatch(stem + suffix)):
         return {}, False
     try:
-        found = extras.of_file(stem, source.numbers_in(path), own, in_save)
+        numbers = source.numbers_in(path)
+        found = extras.of_results(stem, numbers) if has_results else extras.of_file(
+            stem, numbers, own, in_save)
         tensors.check(found.tensors, size_bytes)
     except (ExportError, ValueError):
         return {}, suffix in arrays.SUFFIXES or words.is_statistic(stem)

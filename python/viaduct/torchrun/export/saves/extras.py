@@ -161,3 +161,14 @@ def of_file(stem: str, found: Collection[Group], own: Shapes,
     if doubtful or len(kept) > STATISTICS_MAX:
         return Extras({}, [], {**kept, **doubtful})
     return Extras(kept, [], {})
+
+
+def of_results(stem: str, found: Collection[Group]) -> Extras:
+    """Returns the single statistics in a file of results, such as a fitted temperature.
+
+    The file's name shows that its other numbers are measures, so it raises no doubt.
+    """
+    kept = {groups.joined(stem, name): each for name, each in whole_names(found).items()
+            if each.is_float and not each.shape and words.is_clear_statistic(name, False)
+            and not (words.shows_report(name) or words.RECORD.search(name))}
+    return Extras(kept if len(kept) <= STATISTICS_MAX else {}, [], {})

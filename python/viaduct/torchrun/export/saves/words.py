@@ -32,7 +32,7 @@ _SETTINGS = _any_of(r"(arg|config|cfg|hparam|hyper_?parameter|option|setting|fla
 # One of these among the names of a file shows that it is a report, or has settings.
 _REPORT = _any_of(_MEASURES + r"|(epoch|step|iter|iteration|reward|timing|seed)s?|betas|f1|auc"
                   r"|r?mse|mae|bleu|rouge|wer|m?iou|precision|recall|summary|report|progress"
-                  r"|top_?[15]|dice|psnr|ssim|auroc|runtime|dropout|batch_size|weight_decay|^params")
+                  r"|top_?[15]|ece|dice|psnr|ssim|auroc|runtime|dropout|batch_size|weight_decay|^params")
 _DATA = (r"(sample|example|input|output|target|label|image|img|prompt|prediction|pred|logit|feature"
          r"|latent|observation|episode|transition|rollout|dataset|loader|dataloader|sampler|cache"
          r"|queue|row)s?|batch(es)?|noise|replay|buffer|memory|data|obs|x|y|z")
@@ -51,6 +51,7 @@ _NUMBERED = re.compile(r"\.\d+(\.|$)")
 # The place in a training. `n_iter` and `best_epoch` may also describe a fitted calibration.
 _COUNTER = re.compile(r"(global|train)?_?(step|epoch|it|iter|iteration|round|update|episode)",
                       re.IGNORECASE)
+RESULTS = _any_of(r"(result|metric|score)s?")
 _STATS = _any_of(r"stats|statistics")
 _NORMALIZER = _any_of(r"norm|normali[sz](er|ation|e)|standardi[sz]er|scaler|rms|whitening|pca")
 
