@@ -132,6 +132,8 @@ void agent_give_up(struct agent *a, int code)
 static bool is_over(void *arg, const struct process_id *who)
 {
     const struct agent *a = arg;
+    if (who->site != a->site_index) /* of an earlier start, after which a site was removed */
+        return true;
     if (who->role == ROLE_EXPORT)
         return who->instance < a->export_attempt;
     if (!a->have_view)

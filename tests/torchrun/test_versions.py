@@ -138,6 +138,7 @@ def test_sites_are_added_and_removed_through_a_hub(workspace):
     world.trains("of 2", "b", "c")
     assert not (workspace / f"join-b/ckpt/b/step-{kept:08}/kept").exists()
     world.finish(run, b, c)
+    assert "for another site" not in (world.dir / "log/coordinator.out").read_text()
     steps = world.names_by_step("b")
     assert sorted(steps) == list(range(1, len(steps) + 1))
     assert world.output("b").count("step 1:") == 1
