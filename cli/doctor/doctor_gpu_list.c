@@ -6,7 +6,6 @@
 #include "lib/base/text/size_text.h"
 #include "lib/device/device.h"
 
-
 int doctor_open_gpu(unsigned index, struct device **out, struct err *err)
 {
     char name[16];

@@ -7,7 +7,6 @@
 #include "lib/device/cuda/plugin.h"
 #include "lib/device/cuda/products.h"
 
-
 static int gpu_open(struct device *d, struct err *err)
 {
     struct cuda_gpu *g;
