@@ -32,7 +32,8 @@ _SETTINGS = _any_of(r"(arg|config|cfg|hparam|hyper_?parameter|option|setting|fla
 # One of these among the names of a file shows that it is a report, or has settings.
 _REPORT = _any_of(_MEASURES + r"|(epoch|step|iter|iteration|reward|timing|seed)s?|betas|f1|auc"
                   r"|r?mse|mae|bleu|rouge|wer|m?iou|precision|recall|summary|report|progress"
-                  r"|top_?[15]|ece|dice|psnr|ssim|auroc|runtime|dropout|batch_size|weight_decay|^params")
+                  r"|top_?[15]|ece|dice|psnr|ssim|auroc"
+                  r"|runtime|dropout|batch_size|weight_decay|^params")
 _DATA = (r"(sample|example|input|output|target|label|image|img|prompt|prediction|pred|logit|feature"
          r"|latent|observation|episode|transition|rollout|dataset|loader|dataloader|sampler|cache"
          r"|queue|row)s?|batch(es)?|noise|replay|buffer|memory|data|obs|x|y|z")
