@@ -301,9 +301,9 @@ def write_file(path, value):
     ("platt.json", {"temp": 1.5, "val_loss": 0.5, "f1": 0.5, "epoch": 3}, {"platt.temp": 1.5}),
     ("full.pt", {"model": {"weight": torch.eye(2)}, "T": torch.tensor([1.5]), "best_acc": 0.5},
      {"full.T": [1.5]}),
-    ("metrics.json", {"val_acc": 0.5, "ece": 0.5, "temperature": 1.5},
-     {"metrics.temperature": 1.5}),
-    ("results.json", {"fit": {"threshold": 0.5}, "kl": [0.5]}, {"results.fit.threshold": 0.5}),
+    ("fit.json", {"dice_threshold": 0.25, "f1": {"threshold": 0.5}},
+     {"fit.dice_threshold": 0.25, "fit.f1.threshold": 0.5}),
+    ("ece_fit.json", {"T": 1.5}, None), ("fit.json", [{"round": 1, "temperature": 1.5}], None),
     ("fit.json", {"temperature": 1.5, "ece_before": 0.5}, {"fit.temperature": 1.5}),
     ("platt.json", {"input_offset": 1.5, "val_loss": 0.5, "epoch": 3}, None),
     ("platt.json", {"alpha": 0.5, "beta": 0.5}, None),
@@ -342,6 +342,19 @@ def test_a_file_with_floats_is_exported_or_ends_the_export(out, name, value, wan
     assert (without.files, without.left_out) == (["model.safetensors"], [name])
 
 
+@pytest.mark.parametrize("name, value, wanted", [
+    ("metrics.json", {"val_acc": 0.5, "temperature": 1.5, "mean": [0.5]},
+     {"metrics.temperature": 1.5}),
+    ("results.json", {"best_threshold": 0.25, "kl": [0.5]}, {"results.best_threshold": 0.25}),
+    ("scores.json", {"alice": {"mean": 3.5, "temperature": 36.5}}, {})])
+def test_a_file_of_results_gives_its_calibration_and_counts_as_left_out(out, name, value, wanted):
+    torch.save(net().state_dict(), out.path / "last.pt")
+    write_file(out.path / name, value)
+    out.steps = {name: 0}
+    found = out.export()
+    assert (found.extras, found.left_out) == (wanted, [name])
+
+
 def test_an_ordinary_checkpoint_beside_the_weights_adds_nothing(out):
     model = net()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
@@ -378,6 +391,7 @@ def test_the_state_and_the_records_of_a_training_raise_no_doubt(out):
               "confusion_matrix.npy": numpy.eye(2),
               "all_results.json": {"eval_reward_std": 0.5, "total_flos": 1e9, "kl": [0.5] * 6},
               "a.json": [{"it": 1, "loss": 0.5, "gap": 0.5}] * 3,
+              "c.json": [{"train/epoch": 1, "loss": 0.5, "gap": 0.5}] * 3,
               "b.json": {"loss": [0.5] * 6, "dice": [0.5] * 6, "top1": [0.5] * 6},
               "run.json": [{"epoch": 1, "gap": 0.5, "gap_std": 0.1}], "final.json": {"f1": 0.5}}
     for name, value in others.items():

@@ -26,6 +26,12 @@ def is_entry(name: str) -> bool:
     return name.startswith(":")
 
 
+def _has_results(path: str) -> bool:
+    stem, suffix = posixpath.splitext(posixpath.basename(path))
+    return suffix == ".json" and bool(words.RESULTS.search(stem)) and (
+        not words.may_be_normalizer(stem))
+
+
 def _of_file(source: Source, path: str, own: extras.Shapes,
              in_save: Collection[str]) -> tuple[dict[str, Tensor], bool]:
     """Returns a file's numbers for the export, and whether it may have further ones."""
@@ -35,7 +41,7 @@ def _of_file(source: Source, path: str, own: extras.Shapes,
         return {}, words.is_statistic(stem)
     if suffix in UNREAD_TEXT:
         return {}, words.is_statistic(stem)
-    has_results = not is_named and suffix == ".json" and bool(words.RESULTS.search(stem))
+    has_results = _has_results(path)
     if not (is_named or has_results) and (suffix not in READ or words.is_of_training(stem)
                                           or choice.BESIDE.fullmatch(stem + suffix)):
         return {}, False
@@ -84,7 +90,7 @@ def beside(source: Source, saved: choice.Saved, taken: Mapping[str, Tensor], own
             numbers, is_doubtful = {}, True
         kept.update(numbers)
         doubts += [path] * is_doubtful
-        left_out += [path] * (is_doubtful or not numbers)
+        left_out += [path] * (is_doubtful or not numbers or _has_results(path))
     if doubts and "files" not in options:
         listed = ", ".join(f'"{each}"' for each in doubts[:DOUBTS_MAX])
         raise ExportError(

@@ -135,7 +135,8 @@ def of_file(stem: str, found: Collection[Group], own: Shapes,
     named = {groups.joined(stem, name) if name else stem: each
              for name, each in whole_names(rest).items() if not (is_checkpoint and name in in_save)}
     of_steps = words.of_steps(named)
-    measures = of_steps | {name for name in named if words.shows_report(name[len(stem):])}
+    measures = of_steps | {name for name in named if words.shows_report(name[len(stem):])
+                           and not words.CALIBRATION.search(name)}
     records = of_steps | {name for name in named
                           if words.shows_report(name) or words.is_of_training(name)}
     is_report = is_checkpoint or _is_report(named, records)
@@ -164,11 +165,10 @@ def of_file(stem: str, found: Collection[Group], own: Shapes,
 
 
 def of_results(stem: str, found: Collection[Group]) -> Extras:
-    """Returns the single statistics in a file of results, such as a fitted temperature.
+    """Returns the temperature or the threshold at the top of a file of results.
 
-    The file's name shows that its other numbers are measures, so it raises no doubt.
+    The file's name shows that its other numbers are measures, so they raise no doubt.
     """
-    kept = {groups.joined(stem, name): each for name, each in whole_names(found).items()
-            if each.is_float and not each.shape and words.is_clear_statistic(name, False)
-            and not (words.shows_report(name) or words.RECORD.search(name))}
-    return Extras(kept if len(kept) <= STATISTICS_MAX else {}, [], {})
+    return Extras({groups.joined(stem, name): each for name, each in whole_names(found).items()
+                   if each.is_float and not each.shape and "." not in name
+                   and words.CALIBRATION.search(name)}, [], {})

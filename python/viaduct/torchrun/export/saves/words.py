@@ -32,8 +32,11 @@ _SETTINGS = _any_of(r"(arg|config|cfg|hparam|hyper_?parameter|option|setting|fla
 # One of these among the names of a file shows that it is a report, or has settings.
 _REPORT = _any_of(_MEASURES + r"|(epoch|step|iter|iteration|reward|timing|seed)s?|betas|f1|auc"
                   r"|r?mse|mae|bleu|rouge|wer|m?iou|precision|recall|summary|report|progress"
-                  r"|top_?[15]|ece|dice|psnr|ssim|auroc"
                   r"|runtime|dropout|batch_size|weight_decay|^params")
+_MEASURED_KEY = re.compile(r"\.(.*[^a-z])?(top_?[15]|ece|dice|psnr|ssim|auroc)([^a-z]|$)",
+                           re.IGNORECASE)
+# It is fitted to a measure, and may be named after it, as `f1_threshold` is.
+CALIBRATION = re.compile(r"(^|[^a-z])(temperature|threshold)$", re.IGNORECASE)
 _DATA = (r"(sample|example|input|output|target|label|image|img|prompt|prediction|pred|logit|feature"
          r"|latent|observation|episode|transition|rollout|dataset|loader|dataloader|sampler|cache"
          r"|queue|row)s?|batch(es)?|noise|replay|buffer|memory|data|obs|x|y|z")
@@ -50,8 +53,8 @@ _PER_SAMPLE = _any_of(r"train|val|valid|test|eval|(pred|prediction|latent|embedd
                       r"|temperatures?")
 _NUMBERED = re.compile(r"\.\d+(\.|$)")
 # The place in a training. `n_iter` and `best_epoch` may also describe a fitted calibration.
-_COUNTER = re.compile(r"(global|train)?_?(step|epoch|it|iter|iteration|round|update|episode)",
-                      re.IGNORECASE)
+_COUNTER = re.compile(r"(global|train|current)?[_/]?(step|epoch|it|iter|iteration|update|episode)"
+                      r"(_idx)?|current_steps", re.IGNORECASE)
 RESULTS = _any_of(r"(result|metric|score)s?")
 _STATS = _any_of(r"stats|statistics")
 _NORMALIZER = _any_of(r"norm|normali[sz](er|ation|e)|standardi[sz]er|scaler|rms|whitening|pca")
@@ -96,7 +99,7 @@ def is_clear_statistic(path: str, is_vector: bool) -> bool:
 
 
 def shows_report(path: str) -> bool:
-    return bool(_REPORT.search(path))
+    return bool(_REPORT.search(path) or _MEASURED_KEY.search(path))
 
 
 def is_numbered(path: str) -> bool:
