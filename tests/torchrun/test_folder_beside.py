@@ -108,6 +108,20 @@ def test_a_log_goes_on_meanwhile_and_any_other_look_shows_all_names(make):
         assert names_in(run.roots[1]) == sorted(before + more)
 
 
+@pytest.mark.parametrize("new_names", [["old/train.log"], ["train.log.1", "train.log.2"]])
+def test_a_log_that_is_renamed_meanwhile_keeps_its_lines(make, new_names):
+    run, _ = with_first_save(make)
+    run.write(0, "model.pt", LARGE)
+    for line in b"1\n", b"2\n":
+        run.write(0, "train.log", line, "ab")
+        run.call([0], [1], looks=False)
+    for old, new in zip(["train.log", *new_names], new_names):
+        (run.roots[0] / old).rename(run.roots[0] / new)
+        run.call([0], [1], looks=False)
+    run.barrier()
+    assert run.read(1, new_names[-1]) == b"1\n2\n"
+
+
 @pytest.mark.parametrize("site", [0, 1])
 def test_what_a_job_writes_is_no_save_and_outlasts_a_restart(make, site):
     run, _ = with_first_save(make)

@@ -8,7 +8,7 @@ pending name. A look does not wait for the contents. Ranks list the folder and w
 shards after a barrier, and would then stall for the transfer.
 
 New lines of a log are not held back, nor is a change of a file that is open here. A process with a
-descriptor makes no call that the library could report.
+descriptor makes no call that the library could report. The rename of a grown log shows all names.
 """
 from __future__ import annotations
 
@@ -58,7 +58,12 @@ class Pending:
         root = next((put.entry for put in batch.puts if put.path == ROOT),
                     self._mirror.get(ROOT).found)
         return root.kind == DIR and not self._parts.needs_whole_files and not any(
-            self._waits(put) and self._meets_program(put) for put in batch.puts)
+            self._moves_lines(put) or (self._waits(put) and self._meets_program(put))
+            for put in batch.puts)
+
+    def _moves_lines(self, put: Put) -> bool:
+        """Returns whether a grown log gets a new name. Only its old file has the added lines."""
+        return put.source not in ("", put.path) and self._mirror.get(put.source).has_grown
 
     def _meets_program(self, put: Put) -> bool:
         """Returns whether the program has a file open or just wrote it, so need not look for it."""
