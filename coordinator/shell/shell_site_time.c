@@ -36,6 +36,8 @@ void shell_note_steps(struct shell *s, struct process_id who, const struct msg_t
         return;
     const char *name = s->job.spec.sites[who.site].name;
     struct site_presence *p = &s->presence.site[who.site];
+    if (!p->is_there) /* it may train and leave between two looks */
+        shell_note_presence(s, true);
     if (p->silent_ms && p->has_told && p->start == who.instance) /* only its link has paused */
         site_time_add_presence(s->run.path, name, (double)p->silent_ms / 1e3);
     p->silent_ms = 0, p->has_told = true, p->start = who.instance;
