@@ -303,6 +303,8 @@ def write_file(path, value):
      {"full.T": [1.5]}),
     ("fit.json", {"dice_threshold": 0.25, "f1": {"threshold": 0.5}},
      {"fit.dice_threshold": 0.25, "fit.f1.threshold": 0.5}),
+    ("fit.json", {"top1_scale": 1.5, "dice_thresholds": [0.5] * 6, "f1_thresholds": [0.5] * 6},
+     {"fit.top1_scale": 1.5, "fit.dice_thresholds": [0.5] * 6, "fit.f1_thresholds": [0.5] * 6}),
     ("ece_fit.json", {"T": 1.5}, None), ("fit.json", [{"round": 1, "temperature": 1.5}], None),
     ("fit.json", {"temperature": 1.5, "ece_before": 0.5}, {"fit.temperature": 1.5}),
     ("platt.json", {"input_offset": 1.5, "val_loss": 0.5, "epoch": 3}, None),

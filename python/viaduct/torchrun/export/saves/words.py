@@ -36,7 +36,7 @@ _REPORT = _any_of(_MEASURES + r"|(epoch|step|iter|iteration|reward|timing|seed)s
 _MEASURED_KEY = re.compile(r"\.(.*[^a-z])?(top_?[15]|ece|dice|psnr|ssim|auroc)([^a-z]|$)",
                            re.IGNORECASE)
 # It is fitted to a measure, and may be named after it, as `f1_threshold` is.
-CALIBRATION = re.compile(r"(^|[^a-z])(temperature|threshold)$", re.IGNORECASE)
+CALIBRATION = re.compile(r"(^|[^a-z])(temperature|threshold)s?$", re.IGNORECASE)
 _DATA = (r"(sample|example|input|output|target|label|image|img|prompt|prediction|pred|logit|feature"
          r"|latent|observation|episode|transition|rollout|dataset|loader|dataloader|sampler|cache"
          r"|queue|row)s?|batch(es)?|noise|replay|buffer|memory|data|obs|x|y|z")
@@ -99,7 +99,7 @@ def is_clear_statistic(path: str, is_vector: bool) -> bool:
 
 
 def shows_report(path: str) -> bool:
-    return bool(_REPORT.search(path) or _MEASURED_KEY.search(path))
+    return bool(_REPORT.search(path) or (_MEASURED_KEY.search(path) and not is_statistic(path)))
 
 
 def is_numbered(path: str) -> bool:
