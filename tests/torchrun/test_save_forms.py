@@ -178,7 +178,7 @@ def test_a_normalizer_in_a_file_is_exported_and_other_files_only_by_name(out):
     safetensors.torch.save_file({"mean": torch.ones(2)}, out.path / "norm.safetensors")
     torch.save({"std": torch.ones(2)}, out.path / "input_stats.pt")
     (out.path / "normalizer.json").write_text('{"max": [3, 4], "token": "secret"}')
-    (out.path / "train_stats.json").write_text('{"loss_mean": 1.5}')
+    (out.path / "train_stats.json").write_text('{"loss": 1.5}')
     (out.path / "vocab").mkdir()
     for name in "vocab/words.txt", "plot.png", "notes.txt":
         (out.path / name).write_text(name)
@@ -297,7 +297,10 @@ def write_file(path, value):
     ("summary.json", {"std": [0.5, 1.5]}, {"summary.std": [0.5, 1.5]}),
     ("meta.json", {"best_threshold": 0.25, "f1": 0.5}, {"meta.best_threshold": 0.25}),
     ("prep.json", {"time_mean": 0.5, "x_mean": 1.5, "reward_mean": 0.5, "seed": 1},
-     {"prep.time_mean": 0.5, "prep.x_mean": 1.5}),
+     {"prep.time_mean": 0.5, "prep.x_mean": 1.5, "prep.reward_mean": 0.5}),
+    ("score_threshold.npy", numpy.array(0.5), {"score_threshold": 0.5}),
+    ("acc_mean.pt", torch.ones(3), {"acc_mean": [1] * 3}),
+    ("score_threshold.txt", "0.5", None), ("fit.json", {"score_thresholds": [0.5] * 50}, None),
     ("platt.json", {"temp": 1.5, "val_loss": 0.5, "f1": 0.5, "epoch": 3}, {"platt.temp": 1.5}),
     ("full.pt", {"model": {"weight": torch.eye(2)}, "T": torch.tensor([1.5]), "best_acc": 0.5},
      {"full.T": [1.5]}),
@@ -355,6 +358,39 @@ def test_a_file_of_results_gives_its_calibration_and_counts_as_left_out(out, nam
     out.steps = {name: 0}
     found = out.export()
     assert (found.extras, found.left_out) == (wanted, [name])
+
+
+def save_beside_weights(out, numbers, place):
+    """Returns the prefix of the numbers' names."""
+    state = {"model": net().state_dict()}
+    if place in ("file", "distributed"):
+        write({**state, **numbers}, out.path, place)
+        return ""
+    write(state, out.path, "file")
+    write_file(out.path / place, numbers)
+    out.steps = {place: 0}
+    return place.partition(".")[0] + "."
+
+
+PLACES = ["file", "distributed", "prep.json", "norm.pt", "summary.pkl"]
+
+
+@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize("others", [{}, {"gyro_mean": [2.5] * 3}])
+def test_a_statistic_is_exported_whichever_measure_its_name_has(out, place, others):
+    numbers = {"acc_threshold": 0.25, "score_thresholds": [0.5] * 6, "loss_temperature": 1.5,
+               "acc_mean": [0.5] * 3, "reward_std": 2.5, "loss.logit_scale": 4.5, **others}
+    prefix = save_beside_weights(out, {**numbers, "val_loss": 0.5, "epoch": 3}, place)
+    assert out.export().extras == {prefix + name: each for name, each in numbers.items()}
+
+
+@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize("numbers", [
+    {"loss_mean": [0.5] * 50}, {"log": [{"epoch": 1, "acc_std": 0.5}] * 2},
+    {f"n{at}": {"score_mean": 0.5} for at in range(99)}])
+def test_curves_and_tables_of_measures_are_not_exported_and_raise_no_doubt(out, place, numbers):
+    prefix = save_beside_weights(out, {**numbers, "x_mean": 1.5}, place)
+    assert out.export().extras == {prefix + "x_mean": 1.5}
 
 
 def test_an_ordinary_checkpoint_beside_the_weights_adds_nothing(out):

@@ -2,6 +2,9 @@
 
 A name can show that floats are not the model's. Floats with an unknown name are never passed
 over: they go into the export, or they are doubtful, because they may also be samples.
+
+Whatever has the last word and the shape of a statistic goes into the export. A measure in its name
+only prevents a doubt: `acc_mean` may be that of an accelerometer, and `loss_mean` does no harm.
 """
 from __future__ import annotations
 
@@ -49,6 +52,13 @@ def _is_clear_statistic(name: str, tensor: Tensor, own: Shapes) -> bool:
     return _fits(tensor, own) and words.is_clear_statistic(name, _axes(tensor) > 0)
 
 
+def _clear_ones(measures: Mapping[str, Tensor], own: Shapes) -> dict[str, Tensor]:
+    """Returns the clear statistics among apparent records, unless they are a table."""
+    clear = {name: each for name, each in measures.items()
+             if each.is_float and not each.problem and _is_clear_statistic(name, each, own)}
+    return clear if len(clear) <= STATISTICS_MAX else {}
+
+
 def _ends(shapes: Shapes) -> set[tuple[str, tuple[int, ...]]]:
     return {(name.rpartition(".")[2], shape) for name, shape in shapes.items()}
 
@@ -66,6 +76,7 @@ def beside(found: Collection[Group], taken: Mapping[str, Tensor], own: Shapes) -
     used, models = set(map(id, taken.values())), set(map(id, groups.candidates(found)))
     kept, left_out, of_model = {}, [], set()
     doubtful: dict[str, Tensor] = {}
+    passed: dict[str, Tensor] = {}
     for group in (each for each in found if not each.is_training_state):
         rest = {key: each for key, each in {**group.tensors, **group.others}.items()
                 if id(each) not in used}
@@ -82,19 +93,20 @@ def beside(found: Collection[Group], taken: Mapping[str, Tensor], own: Shapes) -
             name = groups.joined(group.entry, key)
             is_free = not is_model or (
                 not is_whole and key in rest and key.partition(".")[0] not in networks)
-            is_named = words.is_statistic(name) and (
-                is_free or not (is_whole or words.is_of_layer(name)))
+            may_be_statistic = is_free or not (is_whole or words.is_of_layer(name))
             if not is_free or key in group.parameters:
                 of_model.add(name)
             if is_free and key in group.parameters:
                 kept[name] = each
-            elif is_named:
+            elif may_be_statistic and words.is_statistic(name):
                 is_clear = _is_clear_statistic(name, each, own) or (
                     _fits(each, own) and not (_axes(each) and words.may_be_samples(name)))
                 (kept if is_clear else doubtful)[name] = each
             elif is_free and _is_unknown(name, each):
                 is_clear = not each.problem and _fits(each, own) and not words.may_be_samples(name)
                 (kept if is_clear else doubtful)[name] = each
+            elif may_be_statistic and _is_clear_statistic(name, each, own):
+                passed[name] = each
             elif key in rest and each.is_float and (
                     is_model or (each.shape and not words.RECORD.search(name))):
                 left_out.append(group.entry if is_whole and group.entry
@@ -103,7 +115,7 @@ def beside(found: Collection[Group], taken: Mapping[str, Tensor], own: Shapes) -
     rows = [name for name in kept if name not in of_model]
     for name in rows if len(rows) > STATISTICS_MAX else filter(words.is_numbered, rows):
         doubtful[name] = kept.pop(name)
-    return Extras(kept, list(dict.fromkeys(left_out)), doubtful)
+    return Extras({**kept, **_clear_ones(passed, own)}, list(dict.fromkeys(left_out)), doubtful)
 
 
 def whole_names(found: Collection[Group]) -> dict[str, Tensor]:
@@ -161,7 +173,8 @@ def of_file(stem: str, found: Collection[Group], own: Shapes,
                 doubtful[name] = each
     if doubtful or len(kept) > STATISTICS_MAX:
         return Extras({}, [], {**kept, **doubtful})
-    return Extras(kept, [], {})
+    passed = {name: each for name, each in named.items() if name not in kept}
+    return Extras({**kept, **_clear_ones(passed, own)}, [], {})
 
 
 def of_results(stem: str, found: Collection[Group]) -> Extras:

@@ -66,15 +66,16 @@ def is_of_layer(path: str) -> bool:
 
 def may_be_normalizer(stem: str) -> bool:
     """Returns whether the name of a file suggests a normalizer."""
-    return is_statistic(stem) or bool(_STATS.search(stem))
+    return is_statistic(stem) or bool(_STATISTIC.search(stem) or _STATS.search(stem))
 
 
 def is_statistic(path: str) -> bool:
     """Returns whether it names a statistic of data or outputs (`obs_rms.mean`), not of progress."""
     key = path.rpartition(".")[2]
-    return not _MEASURE.search(path) and bool(_STATISTIC.search(path) or (
-        _NORMALIZER.search(path) and not _SAMPLES.search(key if key != path else "")
-        and not RECORD.search(path)))
+    return bool(CALIBRATION.search(path)) or (not _MEASURE.search(path) and bool(
+        _STATISTIC.search(path) or (
+            _NORMALIZER.search(path) and not _SAMPLES.search(key if key != path else "")
+            and not RECORD.search(path))))
 
 
 def is_other_than_model(path: str) -> bool:
@@ -94,7 +95,7 @@ def may_be_samples(path: str) -> bool:
 
 def is_clear_statistic(path: str, is_vector: bool) -> bool:
     """Returns whether its last word names a statistic, and it is not one of a list of records."""
-    return is_statistic(path) and bool(_STATISTIC.search(path)) and not (
+    return bool(_STATISTIC.search(path)) and not (
         _NUMBERED.search(path) or (is_vector and _PER_SAMPLE.search(path)))
 
 
