@@ -300,7 +300,7 @@ def write_file(path, value):
      {"prep.time_mean": 0.5, "prep.x_mean": 1.5, "prep.reward_mean": 0.5}),
     ("score_threshold.npy", numpy.array(0.5), {"score_threshold": 0.5}),
     ("acc_mean.pt", torch.ones(3), {"acc_mean": [1] * 3}),
-    ("score_threshold.txt", "0.5", None), ("fit.json", {"score_thresholds": [0.5] * 50}, None),
+    ("score_scaler.pkl", {"mean_": numpy.ones(2)}, {"score_scaler.mean_": [1, 1]}),
     ("platt.json", {"temp": 1.5, "val_loss": 0.5, "f1": 0.5, "epoch": 3}, {"platt.temp": 1.5}),
     ("full.pt", {"model": {"weight": torch.eye(2)}, "T": torch.tensor([1.5]), "best_acc": 0.5},
      {"full.T": [1.5]}),
@@ -387,10 +387,24 @@ def test_a_statistic_is_exported_whichever_measure_its_name_has(out, place, othe
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize("numbers", [
     {"loss_mean": [0.5] * 50}, {"log": [{"epoch": 1, "acc_std": 0.5}] * 2},
-    {f"n{at}": {"score_mean": 0.5} for at in range(99)}])
+    {"lr_schedulers": [{"threshold": 0.0001, "cooldown": 0}]},        # as Lightning saves it
+    {"metrics": {"thresholds": [0.5] * 50}}, {f"loss_{at}_mean": 0.5 for at in range(99)},
+    {"scores": {"alice": {"mean": 3.5}, "bob": {"mean": 2.5}}}])
 def test_curves_and_tables_of_measures_are_not_exported_and_raise_no_doubt(out, place, numbers):
     prefix = save_beside_weights(out, {**numbers, "x_mean": 1.5}, place)
     assert out.export().extras == {prefix + "x_mean": 1.5}
+
+
+def test_a_report_may_repeat_the_save_but_another_file_may_not(out):
+    torch.save({"model": net().state_dict(), "metrics": {"threshold": 0.5}, "prep": {"mean": 1.5}},
+               out.path / "last.pt")
+    write_file(out.path / "metrics.json", {"threshold": 0.25})
+    found = out.export()
+    assert found.extras == {"metrics.threshold": 0.5, "prep.mean": 1.5}
+    assert found.left_out == ["metrics.json"]
+    write_file(out.path / "prep.json", {"mean": 2.5})
+    with pytest.raises(ExportError, match="prep.json"):
+        out.export()
 
 
 def test_an_ordinary_checkpoint_beside_the_weights_adds_nothing(out):

@@ -86,11 +86,13 @@ def beside(source: Source, saved: choice.Saved, taken: Mapping[str, Tensor], own
     for path in choice.left_out(saved, {path: each for path, each in source.files.items()
                                         if source.copy.entries[path].kind == "file"}):
         numbers, is_doubtful = _of_file(source, path, own, in_save)
-        if not numbers.keys().isdisjoint(kept):
+        # A report may repeat what the save has, and then the save's numbers count.
+        repeated = numbers.keys() & kept.keys()
+        if not all(map(words.shows_report, repeated)):
             numbers, is_doubtful = {}, True
-        kept.update(numbers)
+        kept.update({name: each for name, each in numbers.items() if name not in repeated})
         doubts += [path] * is_doubtful
-        left_out += [path] * (is_doubtful or not numbers or _has_results(path))
+        left_out += [path] * bool(is_doubtful or repeated or not numbers or _has_results(path))
     if doubts and "files" not in options:
         listed = ", ".join(f'"{each}"' for each in doubts[:DOUBTS_MAX])
         raise ExportError(

@@ -9,6 +9,7 @@ only prevents a doubt: `acc_mean` may be that of an accelerometer, and `loss_mea
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
@@ -52,11 +53,19 @@ def _is_clear_statistic(name: str, tensor: Tensor, own: Shapes) -> bool:
     return _fits(tensor, own) and words.is_clear_statistic(name, _axes(tensor) > 0)
 
 
+def _column(name: str) -> tuple[str, ...]:
+    """Returns what the rows of a table share, such as `scores.alice.mean` and `scores.bob.mean`."""
+    parts = name.split(".")
+    return (*parts[:-2], "*", parts[-1]) if parts[2:] else (name,)
+
+
 def _clear_ones(measures: Mapping[str, Tensor], own: Shapes) -> dict[str, Tensor]:
     """Returns the clear statistics among apparent records, unless they are a table."""
     clear = {name: each for name, each in measures.items()
              if each.is_float and not each.problem and _is_clear_statistic(name, each, own)}
-    return clear if len(clear) <= STATISTICS_MAX else {}
+    rows = Counter(map(_column, clear))
+    single = {name: each for name, each in clear.items() if rows[_column(name)] == 1}
+    return single if len(single) <= STATISTICS_MAX else {}
 
 
 def _ends(shapes: Shapes) -> set[tuple[str, tuple[int, ...]]]:
@@ -147,8 +156,7 @@ def of_file(stem: str, found: Collection[Group], own: Shapes,
     named = {groups.joined(stem, name) if name else stem: each
              for name, each in whole_names(rest).items() if not (is_checkpoint and name in in_save)}
     of_steps = words.of_steps(named)
-    measures = of_steps | {name for name in named if words.shows_report(name[len(stem):])
-                           and not words.CALIBRATION.search(name)}
+    measures = of_steps | {name for name in named if words.shows_report(name[len(stem):])}
     records = of_steps | {name for name in named
                           if words.shows_report(name) or words.is_of_training(name)}
     is_report = is_checkpoint or _is_report(named, records)

@@ -66,16 +66,15 @@ def is_of_layer(path: str) -> bool:
 
 def may_be_normalizer(stem: str) -> bool:
     """Returns whether the name of a file suggests a normalizer."""
-    return is_statistic(stem) or bool(_STATISTIC.search(stem) or _STATS.search(stem))
+    return any(each.search(stem) for each in (_STATISTIC, _NORMALIZER, _STATS))
 
 
 def is_statistic(path: str) -> bool:
     """Returns whether it names a statistic of data or outputs (`obs_rms.mean`), not of progress."""
     key = path.rpartition(".")[2]
-    return bool(CALIBRATION.search(path)) or (not _MEASURE.search(path) and bool(
-        _STATISTIC.search(path) or (
-            _NORMALIZER.search(path) and not _SAMPLES.search(key if key != path else "")
-            and not RECORD.search(path))))
+    return not _MEASURE.search(path) and bool(_STATISTIC.search(path) or (
+        _NORMALIZER.search(path) and not _SAMPLES.search(key if key != path else "")
+        and not RECORD.search(path)))
 
 
 def is_other_than_model(path: str) -> bool:
