@@ -1,6 +1,7 @@
 """What shares the folder with the training: a job beside it, another run, and many old files."""
 import hashlib
 import os
+import random
 import shutil
 import subprocess
 import sys
@@ -120,6 +121,63 @@ def test_a_log_that_is_renamed_meanwhile_keeps_its_lines(make, new_names):
         run.call([0], [1], looks=False)
     run.barrier()
     assert run.read(1, new_names[-1]) == b"1\n2\n"
+
+
+@pytest.mark.parametrize("head", [b"", b"step,loss\n"])
+def test_a_log_that_is_rotated_meanwhile_stays_apart_from_its_successor(make, head):
+    run, _ = with_first_save(make)
+    for path, data in ("train.log", head), ("model.pt", LARGE):
+        run.write(0, path, data)
+        run.call([0], [1], looks=False)
+    run.write(0, "train.log", b"1\n", "ab")
+    (run.roots[0] / "train.log").rename(run.roots[0] / "train.log.1")
+    for data, mode in (head, "wb"), (b"2\n", "ab"):
+        run.write(0, "train.log", data, mode)
+        run.call([0], [1], looks=False)
+    run.barrier()
+    run.barrier()
+    for site in 0, 1:
+        assert run.read(site, "train.log.1") == head + b"1\n"
+        assert run.read(site, "train.log") == head + b"2\n"
+
+
+def test_the_rename_of_a_log_shows_no_marker_before_its_save(make):
+    run, before = with_first_save(make)
+    for path, data in (("train.log", b"1\n"), ("train.log", b"2\n"), ("new/model.pt", LARGE),
+                       ("new/DONE", b"")):
+        run.write(0, path, data, "ab" if path == "train.log" else "wb")
+        run.call([0], [1], looks=False)
+    (run.roots[0] / "train.log").rename(run.roots[0] / "train.log.1")
+    run.call([0], [1], looks=False)
+    assert names_in(run.roots[1]) == sorted([*before, "train.log.1"])
+    assert (run.roots[1] / "train.log.1").read_bytes() == b"1\n2\n"
+
+
+@pytest.mark.parametrize("draw", range(60 if harness.FULL else 5))
+def test_any_changes_of_logs_during_transfers_reach_both_sites(make, seed, draw):
+    run, _ = with_first_save(make)
+    root, dice = run.roots[0], random.Random(seed * 100 + draw)
+    for number in range(40):
+        if number % 8 == 4:
+            run.write(0, f"{number}.pt", bytes([number]) + LARGE[:300_000])
+            run.call([0], [1], looks=False)
+        old, new = dice.sample(["a.log", "b.log", "old/c.log", "d/e.log"], 2)
+        change = dice.choices(["append", "empty", "rename", "remove"], [6, 6, 7, 1])[0]
+        if change == "append":
+            run.write(0, old, b"%d\n" % number, "ab")
+        elif change == "empty" or not (root / old).exists():
+            run.write(0, old, b"")
+        elif change == "rename":
+            (root / new).parent.mkdir(exist_ok=True)
+            (root / old).rename(root / new)
+        else:
+            (root / old).unlink()
+        if dice.random() < 0.6:
+            run.call([0], [1], looks=False)
+    wanted = files_in(root)
+    run.world.bulk_flows.set()
+    assert run.finish() and not run.link.failures
+    assert [files_in(each) for each in run.roots] == [wanted] * 2
 
 
 @pytest.mark.parametrize("site", [0, 1])

@@ -53,9 +53,11 @@ class Applier:
 
     def show_pending(self, is_forced: bool) -> None:
         for changes in self.pending.take(is_forced):
+            # The old name may have another file by now, with the same content.
             self._show_puts([each.put for each in changes], {
                 put.path: put for put, has_source, _ in changes
                 if has_source and self._mirror.get(put.source).entry.equals(put.entry)
+                and put.source in self._mirror.showing(put.entry.inode)
             }, changes[0].batch.times)
 
     def _show_puts(self, puts: list[Put], sources: Mapping[str, Put],

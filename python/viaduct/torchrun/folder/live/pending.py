@@ -8,7 +8,8 @@ pending name. A look does not wait for the contents. Ranks list the folder and w
 shards after a barrier, and would then stall for the transfer.
 
 New lines of a log are not held back, nor is a change of a file that is open here. A process with a
-descriptor makes no call that the library could report. The rename of a grown log shows all names.
+descriptor makes no call that the library could report. A grown log also gets its new name at once.
+If that name would have to wait, as in a new folder, all names are shown.
 """
 from __future__ import annotations
 
@@ -58,7 +59,7 @@ class Pending:
         root = next((put.entry for put in batch.puts if put.path == ROOT),
                     self._mirror.get(ROOT).found)
         return root.kind == DIR and not self._parts.needs_whole_files and not any(
-            self._moves_lines(put) or (self._waits(put) and self._meets_program(put))
+            self._waits(put) and (self._moves_lines(put) or self._meets_program(put))
             for put in batch.puts)
 
     def _moves_lines(self, put: Put) -> bool:
@@ -72,11 +73,12 @@ class Pending:
         return is_open or (put.entry.has_bytes and bool(versions.keys() - put.replaces))
 
     def _waits(self, put: Put) -> bool:
-        """Returns whether a change waits. A log's does only if it moves, or its folder waits."""
+        """Returns whether a change waits. A grown log's does only if one of its names waits."""
         parent = entries.parent_of(put.path)
         return put.path != ROOT and (
             put.is_state or put.path in self.changes or parent in self.changes
-            or put.source not in ("", put.path)
+            or put.source in self.changes
+            or (put.source not in ("", put.path) and not self._moves_lines(put))
             or (parent != ROOT and self._mirror.get(parent).found.kind != DIR))
 
     def add(self, batch: Batch, sources: Collection[str]) -> None:
