@@ -379,7 +379,8 @@ PLACES = ["file", "distributed", "prep.json", "norm.pt", "summary.pkl"]
 @pytest.mark.parametrize("others", [{}, {"gyro_mean": [2.5] * 3}])
 def test_a_statistic_is_exported_whichever_measure_its_name_has(out, place, others):
     numbers = {"acc_threshold": 0.25, "score_thresholds": [0.5] * 6, "loss_temperature": 1.5,
-               "acc_mean": [0.5] * 3, "reward_std": 2.5, "loss.logit_scale": 4.5, **others}
+               "acc_mean": [0.5] * 3, "reward_std": 2.5, "loss.logit_scale": 4.5,
+               "imu.acc_x.std": 1.5, "imu.acc_y.std": 2.5, **others}
     prefix = save_beside_weights(out, {**numbers, "val_loss": 0.5, "epoch": 3}, place)
     assert out.export().extras == {prefix + name: each for name, each in numbers.items()}
 
@@ -393,6 +394,14 @@ def test_a_statistic_is_exported_whichever_measure_its_name_has(out, place, othe
 def test_curves_and_tables_of_measures_are_not_exported_and_raise_no_doubt(out, place, numbers):
     prefix = save_beside_weights(out, {**numbers, "x_mean": 1.5}, place)
     assert out.export().extras == {prefix + "x_mean": 1.5}
+
+
+@pytest.mark.parametrize("place", PLACES)
+def test_a_table_of_measures_is_named_as_left_out(out, place):
+    table = {"imu": {"wrist": {"acc_mean": 3.5}, "ankle": {"acc_mean": 2.5}}}
+    prefix = save_beside_weights(out, {**table, "x_mean": 1.5}, place)
+    assert [each.rpartition(":")[2] for each in out.export().left_out] == [
+        place if prefix else "imu"]
 
 
 def test_a_report_may_repeat_the_save_but_another_file_may_not(out):

@@ -21,6 +21,12 @@ class Beside(NamedTuple):
     left_out: list[str]             # as PATH or PATH:ENTRY
 
 
+class OfFile(NamedTuple):
+    numbers: dict[str, Tensor]      # for the export
+    is_doubtful: bool               # it may have further ones
+    is_partial: bool = False        # its other statistics are taken for measures
+
+
 def is_entry(name: str) -> bool:
     """Returns whether a name in `files` means an entry of the save."""
     return name.startswith(":")
@@ -33,26 +39,25 @@ def _has_results(path: str) -> bool:
 
 
 def _of_file(source: Source, path: str, own: extras.Shapes,
-             in_save: Collection[str]) -> tuple[dict[str, Tensor], bool]:
-    """Returns a file's numbers for the export, and whether it may have further ones."""
+             in_save: Collection[str]) -> OfFile:
     stem, suffix = posixpath.splitext(posixpath.basename(path))
     size_bytes, is_named = source.copy.entries[path].size_bytes, words.may_be_normalizer(stem)
     if size_bytes > NORMALIZER_BYTES_MAX:
-        return {}, words.is_statistic(stem)
+        return OfFile({}, words.is_statistic(stem))
     if suffix in UNREAD_TEXT:
-        return {}, words.is_statistic(stem)
+        return OfFile({}, words.is_statistic(stem))
     has_results = _has_results(path)
     if not (is_named or has_results) and (suffix not in READ or words.is_of_training(stem)
                                           or choice.BESIDE.fullmatch(stem + suffix)):
-        return {}, False
+        return OfFile({}, False)
     try:
         numbers = source.numbers_in(path)
         found = extras.of_results(stem, numbers) if has_results else extras.of_file(
             stem, numbers, own, in_save)
         tensors.check(found.tensors, size_bytes)
     except (ExportError, ValueError):
-        return {}, suffix in arrays.SUFFIXES or words.is_statistic(stem)
-    return found.tensors, bool(found.doubtful)
+        return OfFile({}, suffix in arrays.SUFFIXES or words.is_statistic(stem))
+    return OfFile(found.tensors, bool(found.doubtful), has_results or bool(found.left_out))
 
 
 def _chosen(saved: choice.Saved, doubtful: Mapping[str, Tensor], kept: Collection[str],
@@ -85,14 +90,14 @@ def beside(source: Source, saved: choice.Saved, taken: Mapping[str, Tensor], own
     left_out = [f"{saved.path}:{entry}" for entry in rest] + [saved.path + each for each in doubts]
     for path in choice.left_out(saved, {path: each for path, each in source.files.items()
                                         if source.copy.entries[path].kind == "file"}):
-        numbers, is_doubtful = _of_file(source, path, own, in_save)
+        numbers, is_doubtful, is_partial = _of_file(source, path, own, in_save)
         # A report may repeat what the save has, and then the save's numbers count.
         repeated = numbers.keys() & kept.keys()
         if not all(map(words.shows_report, repeated)):
             numbers, is_doubtful = {}, True
         kept.update({name: each for name, each in numbers.items() if name not in repeated})
         doubts += [path] * is_doubtful
-        left_out += [path] * bool(is_doubtful or repeated or not numbers or _has_results(path))
+        left_out += [path] * bool(is_doubtful or repeated or is_partial or not numbers)
     if doubts and "files" not in options:
         listed = ", ".join(f'"{each}"' for each in doubts[:DOUBTS_MAX])
         raise ExportError(

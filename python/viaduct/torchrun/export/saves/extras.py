@@ -53,19 +53,23 @@ def _is_clear_statistic(name: str, tensor: Tensor, own: Shapes) -> bool:
     return _fits(tensor, own) and words.is_clear_statistic(name, _axes(tensor) > 0)
 
 
-def _column(name: str) -> tuple[str, ...]:
-    """Returns what the rows of a table share, such as `scores.alice.mean` and `scores.bob.mean`."""
+def _column(name: str) -> str:
+    """Returns what the rows of a table of measures share, such as `scores.*.mean`."""
     parts = name.split(".")
-    return (*parts[:-2], "*", parts[-1]) if parts[2:] else (name,)
+    column = ".".join([*parts[:-2], "*", parts[-1]])
+    return column if parts[2:] and not words.is_statistic(column) else name
 
 
-def _clear_ones(measures: Mapping[str, Tensor], own: Shapes) -> dict[str, Tensor]:
-    """Returns the clear statistics among apparent records, unless they are a table."""
+def _with_measures(found: Extras, measures: Mapping[str, Tensor], own: Shapes) -> Extras:
+    """Adds the clear statistics among apparent records. A table of them counts as left out."""
     clear = {name: each for name, each in measures.items()
              if each.is_float and not each.problem and _is_clear_statistic(name, each, own)}
     rows = Counter(map(_column, clear))
     single = {name: each for name, each in clear.items() if rows[_column(name)] == 1}
-    return single if len(single) <= STATISTICS_MAX else {}
+    kept = single if len(single) <= STATISTICS_MAX else {}
+    entries = [name.partition(".")[0] for name in clear if name not in kept]
+    return Extras({**found.tensors, **kept}, list(dict.fromkeys(found.left_out + entries)),
+                  found.doubtful)
 
 
 def _ends(shapes: Shapes) -> set[tuple[str, tuple[int, ...]]]:
@@ -124,7 +128,7 @@ def beside(found: Collection[Group], taken: Mapping[str, Tensor], own: Shapes) -
     rows = [name for name in kept if name not in of_model]
     for name in rows if len(rows) > STATISTICS_MAX else filter(words.is_numbered, rows):
         doubtful[name] = kept.pop(name)
-    return Extras({**kept, **_clear_ones(passed, own)}, list(dict.fromkeys(left_out)), doubtful)
+    return _with_measures(Extras(kept, left_out, doubtful), passed, own)
 
 
 def whole_names(found: Collection[Group]) -> dict[str, Tensor]:
@@ -182,7 +186,7 @@ def of_file(stem: str, found: Collection[Group], own: Shapes,
     if doubtful or len(kept) > STATISTICS_MAX:
         return Extras({}, [], {**kept, **doubtful})
     passed = {name: each for name, each in named.items() if name not in kept}
-    return Extras({**kept, **_clear_ones(passed, own)}, [], {})
+    return _with_measures(Extras(kept, [], {}), passed, own)
 
 
 def of_results(stem: str, found: Collection[Group]) -> Extras:
