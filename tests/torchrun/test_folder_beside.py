@@ -153,31 +153,69 @@ def test_the_rename_of_a_log_shows_no_marker_before_its_save(make):
     assert (run.roots[1] / "train.log.1").read_bytes() == b"1\n2\n"
 
 
-@pytest.mark.parametrize("draw", range(60 if harness.FULL else 5))
-def test_any_changes_of_logs_during_transfers_reach_both_sites(make, seed, draw):
-    run, _ = with_first_save(make)
-    root, dice = run.roots[0], random.Random(seed * 100 + draw)
-    for number in range(40):
-        if number % 8 == 4:
-            run.write(0, f"{number}.pt", bytes([number]) + LARGE[:300_000])
-            run.call([0], [1], looks=False)
-        old, new = dice.sample(["a.log", "b.log", "old/c.log", "d/e.log"], 2)
-        change = dice.choices(["append", "empty", "rename", "remove"], [6, 6, 7, 1])[0]
-        if change == "append":
-            run.write(0, old, b"%d\n" % number, "ab")
-        elif change == "empty" or not (root / old).exists():
-            run.write(0, old, b"")
-        elif change == "rename":
-            (root / new).parent.mkdir(exist_ok=True)
-            (root / old).rename(root / new)
-        else:
-            (root / old).unlink()
-        if dice.random() < 0.6:
-            run.call([0], [1], looks=False)
-    wanted = files_in(root)
+def assert_ends_as_at_the_writer(run):
+    wanted = files_in(run.roots[0])
     run.world.bulk_flows.set()
     assert run.finish() and not run.link.failures
     assert [files_in(each) for each in run.roots] == [wanted] * 2
+
+
+def test_a_renamed_log_keeps_its_lines_if_another_log_takes_its_name(make):
+    run, _ = with_first_save(make)
+    for path, data, mode in (("a.log", b"1\n", "ab"), ("a.log", b"2\n", "ab"),
+                             ("c.log", b"head\n", "wb"), ("model.pt", LARGE, "wb")):
+        run.write(0, path, data, mode)
+        run.call([0], [1], looks=False)
+    for old, new in ("a.log", "b.log"), ("c.log", "a.log"):
+        (run.roots[0] / old).rename(run.roots[0] / new)
+    for line in b"", b"3\n", b"4\n":
+        run.write(0, "b.log", line, "ab")
+        run.call([0], [1], looks=False)
+    assert_ends_as_at_the_writer(run)
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_no_change_waits_for_a_placeholder_that_is_outdated(make, is_removed):
+    run, _ = with_first_save(make)
+    run.write(0, "model.pt", LARGE)
+    run.barrier()
+    run.write(0, "other.pt" if is_removed else "model.pt", LARGE[::-1])
+    if is_removed:
+        (run.roots[0] / "model.pt").unlink()
+    run.write(0, "DONE", b"")
+    run.call([0], [1], looks=False)
+    run.world.bulk_flows.set()
+    wait_for((run.roots[1] / "DONE").exists)
+    assert_ends_as_at_the_writer(run)
+
+
+@pytest.mark.parametrize("draw", range(30 if harness.FULL else 3))
+@pytest.mark.parametrize("suffix", ["log", "pt"])
+def test_any_changes_during_transfers_reach_both_sites(make, seed, suffix, draw):
+    run, _ = with_first_save(make)
+    root, dice = run.roots[0], random.Random(seed * 100 + draw)
+    for number in range(40):
+        large = bytes([number]) + LARGE[:300_000]
+        if number % 8 == 4:
+            run.write(0, f"{number}.pt", large)
+            run.call([0], [1], looks=False)
+        old, new = (f"{stem}.{suffix}" for stem in dice.sample(["a", "b", "old/c", "d/e"], 2))
+        change = dice.choices(["write", "empty", "rename", "swap", "remove"], [7, 4, 6, 2, 1])[0]
+        if change == "write":
+            run.write(0, old, *((b"%d\n" % number, "ab") if suffix == "log" else (large,)))
+        elif change == "empty" or not (root / old).exists():
+            run.write(0, old, b"")
+        elif change == "remove":
+            (root / old).unlink()
+        elif change == "swap" and (root / new).exists():
+            for source, target in (old, "draft"), (new, old), ("draft", new):
+                (root / source).rename(root / target)
+        else:
+            (root / new).parent.mkdir(exist_ok=True)
+            (root / old).rename(root / new)
+        if dice.random() < 0.6:
+            run.call([0], [1], looks=dice.random() < 0.1)
+    assert_ends_as_at_the_writer(run)
 
 
 @pytest.mark.parametrize("site", [0, 1])

@@ -9,7 +9,7 @@ shards after a barrier, and would then stall for the transfer.
 
 New lines of a log are not held back, nor is a change of a file that is open here. A process with a
 descriptor makes no call that the library could report. A grown log also gets its new name at once.
-If that name would have to wait, as in a new folder, all names are shown.
+If its old or its new name would have to wait, as in a new folder, all names are shown.
 """
 from __future__ import annotations
 
@@ -46,10 +46,13 @@ class Pending:
         parts.journal.folder.with_name(FILE).unlink(missing_ok=True)
 
     def _has_placeholders(self) -> bool:
-        """Returns whether placeholders wait, except of old saves, which a site fetches last."""
-        return any(each.entry.key not in self._catalog.deferred
-                   and not self._catalog.is_lost(each.entry.key)
-                   for each in self._parts.arrivals.needed())
+        """Returns whether contents of placeholders are on their way.
+
+        A site fetches old saves last, and never a version that a pending change replaces.
+        """
+        return any(key not in self._catalog.deferred and not self._catalog.is_lost(key)
+                   and any(self._catalog.item(key).needs)
+                   for key in (each.entry.key for each in self._parts.arrivals.needed()))
 
     def may_hold(self, batch: Batch) -> bool:
         """Returns whether a batch may wait.
@@ -58,9 +61,10 @@ class Pending:
         """
         root = next((put.entry for put in batch.puts if put.path == ROOT),
                     self._mirror.get(ROOT).found)
+        waiting = {put.path for put in batch.puts if self._waits(put)}
         return root.kind == DIR and not self._parts.needs_whole_files and not any(
-            self._waits(put) and (self._moves_lines(put) or self._meets_program(put))
-            for put in batch.puts)
+            (self._moves_lines(put) and waiting & {put.path, put.source})
+            or (put.path in waiting and self._meets_program(put)) for put in batch.puts)
 
     def _moves_lines(self, put: Put) -> bool:
         """Returns whether a grown log gets a new name. Only its old file has the added lines."""
