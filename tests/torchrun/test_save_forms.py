@@ -404,6 +404,21 @@ def test_a_table_of_measures_is_named_as_left_out(out, place):
         place if prefix else "imu"]
 
 
+@pytest.mark.parametrize("place", PLACES)
+def test_a_large_table_of_measures_displaces_no_normalizer(out, place):
+    table = {row: dict.fromkeys(["mean", "std", "min", "max"], 0.5)
+             for row in ("loss", "val_loss", "lr", "grad_norm")}
+    prefix = save_beside_weights(out, {"stats": table, "acc_mean": 1.5}, place)
+    assert out.export().extras == {prefix + "acc_mean": 1.5}
+
+
+@pytest.mark.parametrize("key", ["f1_mean", "dice_mean"])
+def test_a_file_with_a_measure_for_each_person_is_left_out(out, key):
+    save_beside_weights(out, {"alice": {key: 0.5}, "bob": {key: 0.25}}, "users.json")
+    found = out.export()
+    assert (found.extras, found.left_out) == ({}, ["users.json"])
+
+
 def test_a_report_may_repeat_the_save_but_another_file_may_not(out):
     torch.save({"model": net().state_dict(), "metrics": {"threshold": 0.5}, "prep": {"mean": 1.5}},
                out.path / "last.pt")

@@ -54,10 +54,9 @@ def _is_clear_statistic(name: str, tensor: Tensor, own: Shapes) -> bool:
 
 
 def _column(name: str) -> str:
-    """Returns what the rows of a table of measures share, such as `scores.*.mean`."""
+    """Returns what the rows of a table share, such as `scores.*.mean`."""
     parts = name.split(".")
-    column = ".".join([*parts[:-2], "*", parts[-1]])
-    return column if parts[2:] and not words.is_statistic(column) else name
+    return ".".join([*parts[:-2], "*", parts[-1]]) if parts[2:] else name
 
 
 def _with_measures(found: Extras, measures: Mapping[str, Tensor], own: Shapes) -> Extras:
@@ -66,7 +65,10 @@ def _with_measures(found: Extras, measures: Mapping[str, Tensor], own: Shapes) -
              if each.is_float and not each.problem and _is_clear_statistic(name, each, own)}
     rows = Counter(map(_column, clear))
     single = {name: each for name, each in clear.items() if rows[_column(name)] == 1}
-    kept = single if len(single) <= STATISTICS_MAX else {}
+    # Only the rows themselves name a measure, as in `imu.acc_x.std` and `imu.acc_y.std`.
+    axes = {name: each for name, each in clear.items() if words.is_statistic(_column(name))
+            and not words.shows_report(_column(name).partition("*")[2])}
+    kept = next(each for each in ({**single, **axes}, single, {}) if len(each) <= STATISTICS_MAX)
     entries = [name.partition(".")[0] for name in clear if name not in kept]
     return Extras({**found.tensors, **kept}, list(dict.fromkeys(found.left_out + entries)),
                   found.doubtful)

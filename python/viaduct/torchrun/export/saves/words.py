@@ -99,7 +99,7 @@ def is_clear_statistic(path: str, is_vector: bool) -> bool:
 
 
 def shows_report(path: str) -> bool:
-    return bool(_REPORT.search(path) or (_MEASURED_KEY.search(path) and not is_statistic(path)))
+    return bool(_REPORT.search(path) or _MEASURED_KEY.search(path))
 
 
 def is_numbered(path: str) -> bool:
