@@ -28,7 +28,8 @@ step()
 torch.save({"model": net(-2.0).state_dict()}, "out/best.pt")
 step()
 torch.save({"model": model.state_dict(prefix="module._orig_mod."), "args": argparse.Namespace(),
-            "optimizer": optimizer.state_dict(), "norm": {"mean": torch.ones(300_000)},
+            "optimizer": optimizer.state_dict(), "norm": {"mean": torch.ones(2)},
+            "ids": torch.arange(150_000),
             **({"ema": net(3.0).state_dict()} if sys.argv[1:] else {})}, "out/last.pt")
 while os.path.exists("hold"):
     step()
@@ -64,7 +65,7 @@ def test_a_nested_save_is_exported_and_the_rest_is_named(workspace):
     assert (saved["path"], saved["left_out"]) == ("last.pt", "best.pt")
     assert scale_of(world) == 1 and "best.pt" in world.terminal()
     values = safetensors.torch.load_file(world.dir / "export/float/extras/values.safetensors")
-    torch.testing.assert_close(values, {"norm.mean": torch.ones(300_000)})
+    torch.testing.assert_close(values, {"norm.mean": torch.ones(2)})
     for name in "model-card.md", "model-card.html":
         card = (world.dir / "export/card" / name).read_text()
         assert "best.pt" in card and "ONNX Runtime" not in card and ">0.000<" not in card
