@@ -6,6 +6,7 @@ import re
 import shlex
 import shutil
 import signal
+from pathlib import Path
 
 import harness
 import pytest
@@ -78,8 +79,10 @@ class Returns:
         self.joins[name] = self.join(name)
 
     def sockets(self, name):
+        """Unlike rglob(), os.walk() passes over a folder that the run removes meanwhile."""
         root = self.site(name) / "out"
-        return sorted(str(path.relative_to(root)) for path in root.rglob("*") if path.is_socket())
+        paths = (Path(folder, each) for folder, _, names in os.walk(root) for each in names)
+        return sorted(str(path.relative_to(root)) for path in paths if path.is_socket())
 
     def copies(self, name):
         return sorted(int(path.name[5:])
