@@ -387,6 +387,7 @@ def test_a_statistic_is_exported_whichever_measure_its_name_has(out, place, othe
 
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize("numbers", [
+    {"anomaly_score_max": [0.5] * 6}, {"last_batch": {"credit_score_max": 700.5}},
     {"loss_mean": [0.5] * 50}, {"log": [{"epoch": 1, "acc_std": 0.5}] * 2},
     {"lr_schedulers": [{"threshold": 0.0001, "cooldown": 0}]},        # as Lightning saves it
     {"metrics": {"thresholds": [0.5] * 50}}, {f"loss_{at}_mean": 0.5 for at in range(99)},

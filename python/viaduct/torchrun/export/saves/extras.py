@@ -63,10 +63,13 @@ def _with_measures(found: Extras, measures: Mapping[str, Tensor], own: Shapes) -
     """Adds the clear statistics among apparent records. A table of them counts as left out."""
     clear = {name: each for name, each in measures.items()
              if each.is_float and not each.problem and _is_clear_statistic(name, each, own)}
+    # A longer vector may have a score for each sample, and fit the model only by chance.
+    small = {name: each for name, each in clear.items() if not words.is_inside_data(name) and (
+        math.prod(each.shape) <= CHANNELS_MAX or words.CALIBRATION.search(name))}
     rows = Counter(map(_column, clear))
-    single = {name: each for name, each in clear.items() if rows[_column(name)] == 1}
+    single = {name: each for name, each in small.items() if rows[_column(name)] == 1}
     # Only the rows themselves name a measure, as in `imu.acc_x.std` and `imu.acc_y.std`.
-    axes = {name: each for name, each in clear.items() if words.is_statistic(_column(name))
+    axes = {name: each for name, each in small.items() if words.is_statistic(_column(name))
             and not words.shows_report(_column(name).partition("*")[2])}
     kept = next(each for each in ({**single, **axes}, single, {}) if len(each) <= STATISTICS_MAX)
     entries = [name.partition(".")[0] for name in clear if name not in kept]

@@ -88,6 +88,12 @@ def is_of_training(path: str) -> bool:
     return not is_statistic(path) and any(each.search(path) for each in (RECORD, _SETTINGS, _HEAD))
 
 
+def is_inside_data(path: str) -> bool:
+    """Returns whether it lies in an entry of samples or logs, as `last_batch` but not `acc_x`."""
+    entry = path.rpartition(".")[0]
+    return bool(_HEAD.search(entry)) and not _MEASURE.search(entry)
+
+
 def may_be_samples(path: str) -> bool:
     return bool(_SAMPLES.search(re.sub(r"(?<=[a-z])(?=[A-Z])", "_", path)))     # ReplayBuffer
 
