@@ -3,8 +3,8 @@
 A name can show that floats are not the model's. Floats with an unknown name are never passed
 over: they go into the export, or they are doubtful, because they may also be samples.
 
-Whatever has the last word and the shape of a statistic goes into the export. A measure in its name
-only prevents a doubt: `acc_mean` may be that of an accelerometer, and `loss_mean` does no harm.
+A name with a measure, such as `acc` or `loss`, raises no doubt. If it ends like a statistic and has
+few values, it is exported: `acc_mean` may be an accelerometer's, and `loss_mean` does no harm.
 """
 from __future__ import annotations
 
