@@ -1,5 +1,6 @@
 """What the export takes from each form of a save. The saves come from the real libraries."""
 import argparse
+import contextlib
 import copy
 import json
 import os
@@ -380,6 +381,7 @@ PLACES = ["file", "distributed", "prep.json", "norm.pt", "summary.pkl"]
 def test_a_statistic_is_exported_whichever_measure_its_name_has(out, place, others):
     numbers = {"acc_threshold": 0.25, "score_thresholds": [0.5] * 6, "loss_temperature": 1.5,
                "acc_mean": [0.5] * 3, "reward_std": 2.5, "loss.logit_scale": 4.5,
+               "mean_acc": [0.5] * 3,
                "imu.acc_x.std": 1.5, "imu.acc_y.std": 2.5, **others}
     prefix = save_beside_weights(out, {**numbers, "val_loss": 0.5, "epoch": 3}, place)
     assert out.export().extras == {prefix + name: each for name, each in numbers.items()}
@@ -387,37 +389,85 @@ def test_a_statistic_is_exported_whichever_measure_its_name_has(out, place, othe
 
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize("numbers", [
-    {"anomaly_score_max": [0.5] * 6}, {"last_batch": {"credit_score_max": 700.5}},
-    {"loss_mean": [0.5] * 50}, {"log": [{"epoch": 1, "acc_std": 0.5}] * 2},
-    {"lr_schedulers": [{"threshold": 0.0001, "cooldown": 0}]},        # as Lightning saves it
-    {"metrics": {"thresholds": [0.5] * 50}}, {f"loss_{at}_mean": 0.5 for at in range(99)},
-    {"scores": {"alice": {"mean": 3.5}, "bob": {"mean": 2.5}}}])
-def test_curves_and_tables_of_measures_are_not_exported_and_raise_no_doubt(out, place, numbers):
+    {"log": [{"epoch": 1, "acc_std": 0.5}] * 2}, {"min_loss": 0.5, "mean_losses": [0.5] * 6},
+    {"lr_schedulers": [{"threshold": 0.0001, "cooldown": 0}]}])       # as Lightning saves it
+def test_the_logs_of_measures_are_not_exported_and_raise_no_doubt(out, place, numbers):
     prefix = save_beside_weights(out, {**numbers, "x_mean": 1.5}, place)
     assert out.export().extras == {prefix + "x_mean": 1.5}
 
 
 @pytest.mark.parametrize("place", PLACES)
-def test_a_table_of_measures_is_named_as_left_out(out, place):
-    table = {"imu": {"wrist": {"acc_mean": 3.5}, "ankle": {"acc_mean": 2.5}}}
-    prefix = save_beside_weights(out, {**table, "x_mean": 1.5}, place)
-    assert [each.rpartition(":")[2] for each in out.export().left_out] == [
-        place if prefix else "imu"]
+@pytest.mark.parametrize("numbers", [
+    {"loss_mean": [0.5] * 50}, {"metrics": {"thresholds": [0.5] * 50}},
+    {"loss_mean": {str(epoch): 0.5 for epoch in range(3)}}])
+def test_a_curve_that_fits_no_layer_is_named_as_left_out(out, place, numbers):
+    prefix = save_beside_weights(out, {**numbers, "x_mean": 1.5}, place)
+    found = out.export()
+    assert found.extras == {prefix + "x_mean": 1.5}
+    assert [each.rpartition(":")[2] for each in found.left_out] == (
+        [place] if prefix else list(numbers))
 
 
 @pytest.mark.parametrize("place", PLACES)
-def test_a_large_table_of_measures_displaces_no_normalizer(out, place):
-    table = {row: dict.fromkeys(["mean", "std", "min", "max"], 0.5)
-             for row in ("loss", "val_loss", "lr", "grad_norm")}
-    prefix = save_beside_weights(out, {"stats": table, "acc_mean": 1.5}, place)
-    assert out.export().extras == {prefix + "acc_mean": 1.5}
+@pytest.mark.parametrize("numbers", [
+    {"anomaly_score_max": [0.5] * 6}, {"norm": {"acc_mean": [0.5] * 6}},      # as wide as a layer
+    {"train_acc_mean": [0.5] * 3}, {"data": {"acc_mean": [0.5] * 3}},
+    {"last_batch": {"credit_score_max": 700.5}}, {"acc_mean": [[0.5] * 3, [1.5] * 3]},
+    {f"loss_{at}_mean": 0.5 for at in range(99)}])
+def test_a_statistic_of_a_measure_that_may_be_samples_ends_the_export(out, place, numbers):
+    prefix = save_beside_weights(out, numbers, place)
+    with pytest.raises(ExportError, match="may belong to the model"):
+        out.export()
+    found = out.export(files=[])
+    assert found.extras == {}
+    assert {each.rpartition(":")[2].partition(".")[0] for each in found.left_out} == (
+        {prefix[:-1]} if prefix else set(numbers))
 
 
-@pytest.mark.parametrize("key", ["f1_mean", "dice_mean"])
-def test_a_file_with_a_measure_for_each_person_is_left_out(out, key):
-    save_beside_weights(out, {"alice": {key: 0.5}, "bob": {key: 0.25}}, "users.json")
-    found = out.export()
-    assert (found.extras, found.left_out) == ({}, ["users.json"])
+@pytest.mark.parametrize("key", ["top1_scale", "dice_mean"])
+def test_a_file_with_a_statistic_for_each_class_ends_the_export(out, key):
+    save_beside_weights(out, {key: [0.5] * 6}, "prep.json")
+    with pytest.raises(ExportError, match="prep.json"):
+        out.export()
+
+
+@pytest.mark.parametrize("name, stops", [
+    ("score_threshold.txt", True), ("acc_mean.csv", True), ("acc_vs_threshold.csv", False),
+    ("max_acc.txt", False)])
+def test_unread_text_ends_the_export_if_it_is_named_like_a_statistic(out, name, stops):
+    torch.save(net().state_dict(), out.path / "last.pt")
+    (out.path / name).write_text("0.5")
+    out.steps = {name: 0}
+    with pytest.raises(ExportError, match=name) if stops else contextlib.nullcontext():
+        assert out.export().left_out == [name]
+
+
+@pytest.mark.parametrize("place", ["file", "distributed", "prep.json", "meta.pkl"])
+@pytest.mark.parametrize("row", [
+    {"mean": 3.5}, {"f1_mean": 0.5}, {"dice_mean": 0.5}, {"score": {"max": 0.5}}, {"wage": 3.5}])
+def test_a_table_of_people_ends_the_export_and_its_names_stay_unsaid(out, place, row):
+    save_beside_weights(out, {"people": {"alice": row, "bob": copy.deepcopy(row)}}, place)
+    with pytest.raises(ExportError, match="may belong to the model") as stop:
+        out.export()
+    found = out.export(files=[])
+    assert found.extras == {} and found.left_out
+    assert "alice" not in f"{stop.value} {found.left_out}"
+
+
+def test_a_table_is_exported_if_the_script_names_it(out):
+    save_beside_weights(out, {"imu": {"wrist": {"acc_mean": 3.5}, "ankle": {"acc_mean": 2.5}}},
+                        "file")
+    assert out.export(files=[":imu"]).extras == {"imu.wrist.acc_mean": 3.5,
+                                                 "imu.ankle.acc_mean": 2.5}
+
+
+@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize("entry, rows", [
+    ("norm", ["age", "income"]), ("stats", ["input", "target"]), ("stats", ["train", "val"]),
+    ("stats", ["loss", "reward"]), ("prep", ["age_scaler", "income_scaler"])])
+def test_rows_that_name_features_or_measures_raise_no_doubt(out, place, entry, rows):
+    prefix = save_beside_weights(out, {entry: {row: {"mean": 1.5} for row in rows}}, place)
+    assert out.export().extras == {f"{prefix}{entry}.{row}.mean": 1.5 for row in rows}
 
 
 def test_a_report_may_repeat_the_save_but_another_file_may_not(out):

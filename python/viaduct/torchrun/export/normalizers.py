@@ -24,7 +24,7 @@ class Beside(NamedTuple):
 class OfFile(NamedTuple):
     numbers: dict[str, Tensor]      # for the export
     is_doubtful: bool               # it may have further ones
-    is_partial: bool = False        # its other statistics are taken for measures
+    is_partial: bool = False        # it also has measures or curves
 
 
 def is_entry(name: str) -> bool:
@@ -45,7 +45,7 @@ def _of_file(source: Source, path: str, own: extras.Shapes,
     if size_bytes > NORMALIZER_BYTES_MAX:
         return OfFile({}, words.is_statistic(stem))
     if suffix in UNREAD_TEXT:
-        return OfFile({}, words.is_statistic(stem))
+        return OfFile({}, words.is_statistic(stem) or words.may_be_statistic(stem))
     has_results = _has_results(path)
     if not (is_named or has_results) and (suffix not in READ or words.is_of_training(stem)
                                           or choice.BESIDE.fullmatch(stem + suffix)):
@@ -84,9 +84,11 @@ def beside(source: Source, saved: choice.Saved, taken: Mapping[str, Tensor], own
     kept.update(_chosen(saved, doubtful, kept, options.get("files", ())))
     with naming(saved.path):
         tensors.check(kept, source.saved_bytes(saved.path))
-    doubts = [f":{name}" for name in doubtful if name not in kept]
-    if len(doubts) > DOUBTS_MAX:    # the keys of a table may be people's names
-        doubts = list(dict.fromkeys(each.partition(".")[0] for each in doubts))
+    names = [name for name in doubtful if name not in kept]
+    # The keys of a table may be people's names, so only its entry is named.
+    rows = set(names) if len(names) > DOUBTS_MAX else words.of_tables(doubtful)
+    doubts = list(dict.fromkeys(":" + (name.partition(".")[0] if name in rows else name)
+                                for name in names))
     left_out = [f"{saved.path}:{entry}" for entry in rest] + [saved.path + each for each in doubts]
     for path in choice.left_out(saved, {path: each for path, each in source.files.items()
                                         if source.copy.entries[path].kind == "file"}):

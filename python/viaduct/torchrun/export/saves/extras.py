@@ -3,13 +3,12 @@
 A name can show that floats are not the model's. Floats with an unknown name are never passed
 over: they go into the export, or they are doubtful, because they may also be samples.
 
-A name with a measure, such as `acc` or `loss`, raises no doubt. If it ends like a statistic and has
-few values, it is exported: `acc_mean` may be an accelerometer's, and `loss_mean` does no harm.
+A name with a measure, such as `acc` or `loss`, shows a record, unless it also names a statistic:
+`acc_mean` may be an accelerometer's, and `loss_mean` does no harm in an export.
 """
 from __future__ import annotations
 
 import math
-from collections import Counter
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
@@ -53,28 +52,37 @@ def _is_clear_statistic(name: str, tensor: Tensor, own: Shapes) -> bool:
     return _fits(tensor, own) and words.is_clear_statistic(name, _axes(tensor) > 0)
 
 
-def _column(name: str) -> str:
-    """Returns what the rows of a table share, such as `scores.*.mean`."""
-    parts = name.split(".")
-    return ".".join([*parts[:-2], "*", parts[-1]]) if parts[2:] else name
+def _of_measures(records: Mapping[str, Tensor], own: Shapes) -> Extras:
+    """Sorts out the statistics among apparent records. Only a curve is left out without a doubt."""
+    found = Extras({}, [], {})
+    for name, each in records.items():
+        if not (each.is_float and words.may_be_statistic(name)):
+            continue
+        if (_axes(each) == 1 and not _fits(each, own)) or (
+                not _axes(each) and words.is_numbered(name)):
+            found.left_out.append(name.partition(".")[0])
+            continue
+        # A longer vector may have a score for each sample, and fit the model only by chance.
+        is_small = math.prod(each.shape) <= CHANNELS_MAX or words.CALIBRATION.search(name)
+        is_clear = is_small and _fits(each, own) and not (
+            each.problem or words.may_be_per_sample(name, _axes(each) > 0))
+        (found.tensors if is_clear else found.doubtful)[name] = each
+    return found
 
 
-def _with_measures(found: Extras, measures: Mapping[str, Tensor], own: Shapes) -> Extras:
-    """Adds the clear statistics among apparent records. A table of them counts as left out."""
-    clear = {name: each for name, each in measures.items()
-             if each.is_float and not each.problem and _is_clear_statistic(name, each, own)}
-    # A longer vector may have a score for each sample, and fit the model only by chance.
-    small = {name: each for name, each in clear.items() if not words.is_inside_data(name) and (
-        math.prod(each.shape) <= CHANNELS_MAX or words.CALIBRATION.search(name))}
-    rows = Counter(map(_column, clear))
-    single = {name: each for name, each in small.items() if rows[_column(name)] == 1}
-    # Only the rows themselves name a measure, as in `imu.acc_x.std` and `imu.acc_y.std`.
-    axes = {name: each for name, each in small.items() if words.is_statistic(_column(name))
-            and not words.shows_report(_column(name).partition("*")[2])}
-    kept = next(each for each in ({**single, **axes}, single, {}) if len(each) <= STATISTICS_MAX)
-    entries = [name.partition(".")[0] for name in clear if name not in kept]
-    return Extras({**found.tensors, **kept}, list(dict.fromkeys(found.left_out + entries)),
-                  found.doubtful)
+def _joined(*parts: Extras, of_model: Collection[str] = ()) -> Extras:
+    """Joins the parts. Their tables become doubtful, because a row may be a person or a sample."""
+    found = Extras({}, list(dict.fromkeys(name for each in parts for name in each.left_out)), {})
+    tables = words.of_tables([name for each in parts for name in each.tensors
+                              if name not in of_model])
+    for part in parts:
+        found.doubtful.update(part.doubtful)
+        is_large = len(part.tensors.keys() - of_model) > STATISTICS_MAX
+        for name, each in part.tensors.items():
+            is_row = name not in of_model and (
+                is_large or name in tables or words.is_numbered(name))
+            (found.doubtful if is_row else found.tensors)[name] = each
+    return found
 
 
 def _ends(shapes: Shapes) -> set[tuple[str, tuple[int, ...]]]:
@@ -123,17 +131,13 @@ def beside(found: Collection[Group], taken: Mapping[str, Tensor], own: Shapes) -
             elif is_free and _is_unknown(name, each):
                 is_clear = not each.problem and _fits(each, own) and not words.may_be_samples(name)
                 (kept if is_clear else doubtful)[name] = each
-            elif may_be_statistic and _is_clear_statistic(name, each, own):
+            elif may_be_statistic and words.may_be_statistic(name):
                 passed[name] = each
             elif key in rest and each.is_float and (
                     is_model or (each.shape and not words.RECORD.search(name))):
                 left_out.append(group.entry if is_whole and group.entry
                                 else groups.joined(group.entry, key.partition(".")[0]))
-    # A table may also have an entry for each of its rows.
-    rows = [name for name in kept if name not in of_model]
-    for name in rows if len(rows) > STATISTICS_MAX else filter(words.is_numbered, rows):
-        doubtful[name] = kept.pop(name)
-    return _with_measures(Extras(kept, left_out, doubtful), passed, own)
+    return _joined(Extras(kept, left_out, doubtful), _of_measures(passed, own), of_model=of_model)
 
 
 def whole_names(found: Collection[Group]) -> dict[str, Tensor]:
@@ -188,10 +192,10 @@ def of_file(stem: str, found: Collection[Group], own: Shapes,
                 kept[name] = each
             elif each.is_float or _axes(each):
                 doubtful[name] = each
-    if doubtful or len(kept) > STATISTICS_MAX:
-        return Extras({}, [], {**kept, **doubtful})
-    passed = {name: each for name, each in named.items() if name not in kept}
-    return _with_measures(Extras(kept, [], {}), passed, own)
+    passed = {name: each for name, each in named.items()
+              if name not in kept and name not in doubtful}
+    whole = _joined(Extras(kept, [], doubtful), _of_measures(passed, own))
+    return Extras({}, [], {**whole.tensors, **whole.doubtful}) if whole.doubtful else whole
 
 
 def of_results(stem: str, found: Collection[Group]) -> Extras:

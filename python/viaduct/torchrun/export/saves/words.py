@@ -48,6 +48,9 @@ _STATISTIC = re.compile(
     r"(^|[^a-z])((mean|mu|std|stdev|stddev|sigma|var|variance|cov|covariance|median|min|max|scale"
     r"|shift|temperature|threshold|center|centroid|prototype|component|codebook)s?)[_\d.]*$",
     re.IGNORECASE)
+_LEADING_STATISTIC = re.compile(r"(^|\.)(mean|std|threshold)_(acc|score|reward|loss)$",
+                                re.IGNORECASE)
+_CURVE = _any_of(r"vs|by")
 # Such names rather have a value for each sample: `y_train_std` is a standardized column.
 _PER_SAMPLE = _any_of(r"train|val|valid|test|eval|(pred|prediction|latent|embedding)s?|batch(es)?"
                       r"|temperatures?")
@@ -88,12 +91,6 @@ def is_of_training(path: str) -> bool:
     return not is_statistic(path) and any(each.search(path) for each in (RECORD, _SETTINGS, _HEAD))
 
 
-def is_inside_data(path: str) -> bool:
-    """Returns whether it lies in an entry of samples or logs, as `last_batch` but not `acc_x`."""
-    entry = path.rpartition(".")[0]
-    return bool(_HEAD.search(entry)) and not _MEASURE.search(entry)
-
-
 def may_be_samples(path: str) -> bool:
     return bool(_SAMPLES.search(re.sub(r"(?<=[a-z])(?=[A-Z])", "_", path)))     # ReplayBuffer
 
@@ -102,6 +99,19 @@ def is_clear_statistic(path: str, is_vector: bool) -> bool:
     """Returns whether its last word names a statistic, and it is not one of a list of records."""
     return bool(_STATISTIC.search(path)) and not (
         _NUMBERED.search(path) or (is_vector and _PER_SAMPLE.search(path)))
+
+
+def may_be_statistic(path: str) -> bool:
+    """Returns whether it is named like a statistic, even one of a measure, and is no log's."""
+    return bool(_STATISTIC.search(path) or _LEADING_STATISTIC.search(path)) and not (
+        _NUMBERED.search(path.rstrip("0123456789.")) or _CURVE.search(path))
+
+
+def may_be_per_sample(path: str, is_vector: bool) -> bool:
+    """Returns whether it may describe single samples, as `last_batch.score_max` does."""
+    entry = path.rpartition(".")[0]
+    return bool((_HEAD.search(entry) and not _MEASURE.search(entry))
+                or (is_vector and _PER_SAMPLE.search(path)))
 
 
 def shows_report(path: str) -> bool:
@@ -122,3 +132,24 @@ def of_steps(paths: Collection[str]) -> set[str]:
     counted = {record for path, record in records.items()
                if _COUNTER.fullmatch(path[len(record):])}
     return {path for path, record in records.items() if record in counted}
+
+
+def _is_term(word: str) -> bool:
+    """Returns whether it is a word of the trade, and so names neither a person nor a sample."""
+    return shows_report(word) or (not re.search(r"\d", word) and any(
+        each.search(word) for each in (RECORD, _SAMPLES, _PER_SAMPLE)))
+
+
+def of_tables(paths: Collection[str]) -> set[str]:
+    """Returns the paths in tables whose rows may be people or samples, as in `wages.alice.mean`.
+
+    The rows of a normalizer are features, and those of a configuration are settings.
+    """
+    columns: dict[tuple[str, str], dict[str, tuple[str, ...]]] = {}
+    for path in paths:
+        owner, _, key = path.rpartition(".")
+        entry, *inner = owner.split(".")
+        row = tuple(word for word in inner if not _is_term(word))
+        if row and not (_NORMALIZER.search(owner) or _SETTINGS.search(owner)):
+            columns.setdefault((entry, key), {})[path] = row
+    return {path for rows in columns.values() if len(set(rows.values())) > 1 for path in rows}
