@@ -374,6 +374,7 @@ def save_beside_weights(out, numbers, place):
 
 
 PLACES = ["file", "distributed", "prep.json", "norm.pt", "summary.pkl"]
+PLAIN_PLACES = ["file", "distributed", "prep.json", "meta.pkl"]     # their names say nothing
 
 
 @pytest.mark.parametrize("place", PLACES)
@@ -396,11 +397,13 @@ def test_the_logs_of_measures_are_not_exported_and_raise_no_doubt(out, place, nu
     assert out.export().extras == {prefix + "x_mean": 1.5}
 
 
-@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize("place", PLAIN_PLACES)
 @pytest.mark.parametrize("numbers", [
-    {"loss_mean": [0.5] * 50}, {"metrics": {"thresholds": [0.5] * 50}},
-    {"loss_mean": {str(epoch): 0.5 for epoch in range(3)}}])
-def test_a_curve_that_fits_no_layer_is_named_as_left_out(out, place, numbers):
+    {"loss_mean": [0.5] * 50}, {"metrics": {"thresholds": [0.5] * 50}}, {"val_acc_mean": [0.5] * 6},
+    {"loss_mean": {str(epoch): 0.5 for epoch in range(3)}},
+    {"grad": {f"layer{at}": {"mean": 0.5, "std": 0.5} for at in range(20)}},
+    {"cv": {f"fold_{at}": {"acc_mean": 0.5} for at in range(5)}}])
+def test_curves_and_tables_of_a_log_are_named_as_left_out(out, place, numbers):
     prefix = save_beside_weights(out, {**numbers, "x_mean": 1.5}, place)
     found = out.export()
     assert found.extras == {prefix + "x_mean": 1.5}
@@ -413,7 +416,8 @@ def test_a_curve_that_fits_no_layer_is_named_as_left_out(out, place, numbers):
     {"anomaly_score_max": [0.5] * 6}, {"norm": {"acc_mean": [0.5] * 6}},      # as wide as a layer
     {"train_acc_mean": [0.5] * 3}, {"data": {"acc_mean": [0.5] * 3}},
     {"last_batch": {"credit_score_max": 700.5}}, {"acc_mean": [[0.5] * 3, [1.5] * 3]},
-    {f"loss_{at}_mean": 0.5 for at in range(99)}])
+    {"acc_mean": [0.5] * 7}, {"prep_seed0": {"acc_std": [0.5] * 7}}, {"mean_acc": [0.5] * 7},
+    {"norm": {"loss_mean": [0.5] * 7}}])
 def test_a_statistic_of_a_measure_that_may_be_samples_ends_the_export(out, place, numbers):
     prefix = save_beside_weights(out, numbers, place)
     with pytest.raises(ExportError, match="may belong to the model"):
@@ -424,16 +428,25 @@ def test_a_statistic_of_a_measure_that_may_be_samples_ends_the_export(out, place
         {prefix[:-1]} if prefix else set(numbers))
 
 
-@pytest.mark.parametrize("key", ["top1_scale", "dice_mean"])
-def test_a_file_with_a_statistic_for_each_class_ends_the_export(out, key):
-    save_beside_weights(out, {key: [0.5] * 6}, "prep.json")
+def test_a_file_with_a_scale_for_each_class_ends_the_export(out):
+    save_beside_weights(out, {"top1_scale": [0.5] * 6}, "prep.json")
     with pytest.raises(ExportError, match="prep.json"):
         out.export()
 
 
+def test_the_script_gets_each_statistic_that_it_names(out):
+    save_beside_weights(out, {"acc_mean": torch.ones(1, 7, 1), "gyro_mean": torch.ones(1, 3, 1),
+                              "metrics": {"thresholds": [0.5] * 50}}, "file")
+    with pytest.raises(ExportError, match=re.escape('{"files": [":acc_mean"]}')):
+        out.export()
+    found = out.export(files=[":acc_mean", ":metrics"])
+    assert set(found.extras) == {"acc_mean", "gyro_mean", "metrics.thresholds"}
+    assert found.left_out == []
+
+
 @pytest.mark.parametrize("name, stops", [
     ("score_threshold.txt", True), ("acc_mean.csv", True), ("acc_vs_threshold.csv", False),
-    ("max_acc.txt", False)])
+    ("max_acc.txt", False), ("val_loss_min.txt", False), ("mean_reward.csv", False)])
 def test_unread_text_ends_the_export_if_it_is_named_like_a_statistic(out, name, stops):
     torch.save(net().state_dict(), out.path / "last.pt")
     (out.path / name).write_text("0.5")
@@ -442,16 +455,33 @@ def test_unread_text_ends_the_export_if_it_is_named_like_a_statistic(out, name, 
         assert out.export().left_out == [name]
 
 
-@pytest.mark.parametrize("place", ["file", "distributed", "prep.json", "meta.pkl"])
-@pytest.mark.parametrize("row", [
-    {"mean": 3.5}, {"f1_mean": 0.5}, {"dice_mean": 0.5}, {"score": {"max": 0.5}}, {"wage": 3.5}])
+@pytest.mark.parametrize("place", PLAIN_PLACES)
+@pytest.mark.parametrize("row", [{"mean": 3.5}, {"score": {"max": 0.5}}, {"wage": 3.5}, 60.5])
 def test_a_table_of_people_ends_the_export_and_its_names_stay_unsaid(out, place, row):
-    save_beside_weights(out, {"people": {"alice": row, "bob": copy.deepcopy(row)}}, place)
+    people = {name: copy.deepcopy(row) for name in ("alice", "bob", "carol")}
+    save_beside_weights(out, {"people": people}, place)
     with pytest.raises(ExportError, match="may belong to the model") as stop:
         out.export()
     found = out.export(files=[])
     assert found.extras == {} and found.left_out
     assert "alice" not in f"{stop.value} {found.left_out}"
+
+
+@pytest.mark.parametrize("key", ["f1_mean", "dice_mean"])
+def test_a_file_with_a_measure_for_each_person_is_left_out(out, key):
+    save_beside_weights(out, {"alice": {key: 0.5}, "bob": {key: 0.25}}, "users.json")
+    found = out.export()
+    assert (found.extras, found.left_out) == ({}, ["users.json"])
+
+
+@pytest.mark.parametrize("numbers", [
+    {"config.train.lr_min": 0.5, "config.data.score_threshold": 0.5}, {"train.loss_mean": 0.5},
+    {"hps.gamma": 0.5, "hps.tau": 0.5, "hps.alpha": 0.5}, {"platt.a": 0.5, "platt.b": 0.5},
+    {"thresholds.cat": 0.5, "thresholds.dog": 0.5, "thresholds.fox": 0.5},
+    {"alpha": 0.5, "beta": 0.5, "gamma": 0.5}])
+def test_settings_and_calibrations_are_no_table(out, numbers):
+    save_beside_weights(out, numbers, "file")
+    assert out.export().extras == numbers
 
 
 def test_a_table_is_exported_if_the_script_names_it(out):
@@ -464,6 +494,7 @@ def test_a_table_is_exported_if_the_script_names_it(out):
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize("entry, rows", [
     ("norm", ["age", "income"]), ("stats", ["input", "target"]), ("stats", ["train", "val"]),
+    ("dataset_stats", ["action", "state"]), ("scalers", ["age", "income"]),
     ("stats", ["loss", "reward"]), ("prep", ["age_scaler", "income_scaler"])])
 def test_rows_that_name_features_or_measures_raise_no_doubt(out, place, entry, rows):
     prefix = save_beside_weights(out, {entry: {row: {"mean": 1.5} for row in rows}}, place)

@@ -45,7 +45,8 @@ def _of_file(source: Source, path: str, own: extras.Shapes,
     if size_bytes > NORMALIZER_BYTES_MAX:
         return OfFile({}, words.is_statistic(stem))
     if suffix in UNREAD_TEXT:
-        return OfFile({}, words.is_statistic(stem) or words.may_be_statistic(stem))
+        return OfFile({}, words.is_statistic(stem) or (
+            words.may_be_statistic(stem, False) and not words.is_of_log(stem, False)))
     has_results = _has_results(path)
     if not (is_named or has_results) and (suffix not in READ or words.is_of_training(stem)
                                           or choice.BESIDE.fullmatch(stem + suffix)):
@@ -57,7 +58,7 @@ def _of_file(source: Source, path: str, own: extras.Shapes,
         tensors.check(found.tensors, size_bytes)
     except (ExportError, ValueError):
         return OfFile({}, suffix in arrays.SUFFIXES or words.is_statistic(stem))
-    return OfFile(found.tensors, bool(found.doubtful), has_results or bool(found.left_out))
+    return OfFile(found.tensors, bool(found.doubtful), has_results or bool(found.logs))
 
 
 def _chosen(saved: choice.Saved, doubtful: Mapping[str, Tensor], kept: Collection[str],
@@ -80,8 +81,9 @@ def beside(source: Source, saved: choice.Saved, taken: Mapping[str, Tensor], own
     the export, unless the user has decided with `files`.
     """
     found = source.groups_of(saved.path)
-    (kept, rest, doubtful), in_save = extras.beside(found, taken, own), extras.whole_names(found)
-    kept.update(_chosen(saved, doubtful, kept, options.get("files", ())))
+    kept, rest, doubtful, logs = extras.beside(found, taken, own)
+    in_save = extras.whole_names(found)
+    kept.update(_chosen(saved, {**doubtful, **logs}, kept, options.get("files", ())))
     with naming(saved.path):
         tensors.check(kept, source.saved_bytes(saved.path))
     names = [name for name in doubtful if name not in kept]
@@ -89,7 +91,9 @@ def beside(source: Source, saved: choice.Saved, taken: Mapping[str, Tensor], own
     rows = set(names) if len(names) > DOUBTS_MAX else words.of_tables(doubtful)
     doubts = list(dict.fromkeys(":" + (name.partition(".")[0] if name in rows else name)
                                 for name in names))
-    left_out = [f"{saved.path}:{entry}" for entry in rest] + [saved.path + each for each in doubts]
+    entries = [*rest, *(name.partition(".")[0] for name in logs if name not in kept)]
+    left_out = list(dict.fromkeys(
+        saved.path + each for each in (*(f":{entry}" for entry in entries), *doubts)))
     for path in choice.left_out(saved, {path: each for path, each in source.files.items()
                                         if source.copy.entries[path].kind == "file"}):
         numbers, is_doubtful, is_partial = _of_file(source, path, own, in_save)

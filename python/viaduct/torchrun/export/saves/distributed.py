@@ -130,7 +130,7 @@ class Save:
         """Reads a small object, such as a normalizer's number. An optimizer's many stay unread."""
         stored = rank.places.get((name, None))
         if (stored is None or words.STATE_ENTRY.search(name) or ".param_groups." in name
-                or (words.is_of_training(name) and not words.may_be_statistic(name))
+                or (words.is_of_training(name) and not words.may_be_statistic(name, True))
                 or _field(stored, "length", int) > OBJECT_BYTES_MAX):
             return None
         data = self._data(stored, 16 * OBJECT_BYTES_MAX)

@@ -25,6 +25,7 @@ class Extras(NamedTuple):
     tensors: dict[str, Tensor]      # by their whole names in the save
     left_out: list[str]             # entries: other models, and samples
     doubtful: dict[str, Tensor]
+    logs: Mapping[str, Tensor] = {}     # statistics and tables that are left out without a doubt
 
 
 def _is_unknown(name: str, tensor: Tensor) -> bool:
@@ -52,37 +53,34 @@ def _is_clear_statistic(name: str, tensor: Tensor, own: Shapes) -> bool:
     return _fits(tensor, own) and words.is_clear_statistic(name, _axes(tensor) > 0)
 
 
-def _of_measures(records: Mapping[str, Tensor], own: Shapes) -> Extras:
-    """Sorts out the statistics among apparent records. Only a curve is left out without a doubt."""
-    found = Extras({}, [], {})
-    for name, each in records.items():
-        if not (each.is_float and words.may_be_statistic(name)):
-            continue
-        if (_axes(each) == 1 and not _fits(each, own)) or (
-                not _axes(each) and words.is_numbered(name)):
-            found.left_out.append(name.partition(".")[0])
-            continue
-        # A longer vector may have a score for each sample, and fit the model only by chance.
-        is_small = math.prod(each.shape) <= CHANNELS_MAX or words.CALIBRATION.search(name)
-        is_clear = is_small and _fits(each, own) and not (
-            each.problem or words.may_be_per_sample(name, _axes(each) > 0))
-        (found.tensors if is_clear else found.doubtful)[name] = each
-    return found
+def _sorted_out(found: Extras, records: Mapping[str, Tensor], own: Shapes, top: str = "",
+                of_model: Collection[str] = ()) -> Extras:
+    """Adds the small statistics among apparent records, and takes out tables.
 
-
-def _joined(*parts: Extras, of_model: Collection[str] = ()) -> Extras:
-    """Joins the parts. Their tables become doubtful, because a row may be a person or a sample."""
-    found = Extras({}, list(dict.fromkeys(name for each in parts for name in each.left_out)), {})
-    tables = words.of_tables([name for each in parts for name in each.tensors
-                              if name not in of_model])
-    for part in parts:
-        found.doubtful.update(part.doubtful)
-        is_large = len(part.tensors.keys() - of_model) > STATISTICS_MAX
-        for name, each in part.tensors.items():
-            is_row = name not in of_model and (
-                is_large or name in tables or words.is_numbered(name))
-            (found.doubtful if is_row else found.tensors)[name] = each
-    return found
+    Those and the other statistics are doubtful, unless their names show a log.
+    """
+    named = {name: each for name, each in records.items()
+             if each.is_float and words.may_be_statistic(name, _axes(each) > 0)}
+    rows = [name for name in found.tensors if name not in of_model]
+    is_large = len(rows) > STATISTICS_MAX
+    doubtful = {name: found.tensors[name] for name in rows if is_large or words.is_numbered(name)}
+    tables = words.of_tables([*rows, *named], top) - doubtful.keys()
+    # A longer vector may have a score for each sample, and fit the model only by chance.
+    small = {name for name, each in named.items() if _fits(each, own)
+             and (math.prod(each.shape) <= CHANNELS_MAX or words.CALIBRATION.search(name))
+             and not (each.problem or name in tables or words.is_numbered(name)
+                      or words.may_be_per_sample(name, _axes(each) > 0))}
+    unclear = tables | (named.keys() - (small if len(small) <= STATISTICS_MAX else set()))
+    kept: dict[str, Tensor] = {}
+    logs: dict[str, Tensor] = {}
+    for name, each in {**found.tensors, **named}.items():
+        if name in unclear:
+            is_record = name in named or not words.is_statistic(name)
+            is_log = is_record and words.is_of_log(name, _fits(each, own))
+            (logs if is_log else doubtful)[name] = each
+        elif name not in doubtful:
+            kept[name] = each
+    return Extras(kept, found.left_out, {**found.doubtful, **doubtful}, logs)
 
 
 def _ends(shapes: Shapes) -> set[tuple[str, tuple[int, ...]]]:
@@ -131,13 +129,13 @@ def beside(found: Collection[Group], taken: Mapping[str, Tensor], own: Shapes) -
             elif is_free and _is_unknown(name, each):
                 is_clear = not each.problem and _fits(each, own) and not words.may_be_samples(name)
                 (kept if is_clear else doubtful)[name] = each
-            elif may_be_statistic and words.may_be_statistic(name):
+            elif may_be_statistic and words.may_be_statistic(name, _axes(each) > 0):
                 passed[name] = each
             elif key in rest and each.is_float and (
                     is_model or (each.shape and not words.RECORD.search(name))):
                 left_out.append(group.entry if is_whole and group.entry
                                 else groups.joined(group.entry, key.partition(".")[0]))
-    return _joined(Extras(kept, left_out, doubtful), _of_measures(passed, own), of_model=of_model)
+    return _sorted_out(Extras(kept, left_out, doubtful), passed, own, of_model=of_model)
 
 
 def whole_names(found: Collection[Group]) -> dict[str, Tensor]:
@@ -194,7 +192,7 @@ def of_file(stem: str, found: Collection[Group], own: Shapes,
                 doubtful[name] = each
     passed = {name: each for name, each in named.items()
               if name not in kept and name not in doubtful}
-    whole = _joined(Extras(kept, [], doubtful), _of_measures(passed, own))
+    whole = _sorted_out(Extras(kept, [], doubtful), passed, own, stem)
     return Extras({}, [], {**whole.tensors, **whole.doubtful}) if whole.doubtful else whole
 
 

@@ -48,9 +48,13 @@ _STATISTIC = re.compile(
     r"(^|[^a-z])((mean|mu|std|stdev|stddev|sigma|var|variance|cov|covariance|median|min|max|scale"
     r"|shift|temperature|threshold|center|centroid|prototype|component|codebook)s?)[_\d.]*$",
     re.IGNORECASE)
-_LEADING_STATISTIC = re.compile(r"(^|\.)(mean|std|threshold)_(acc|score|reward|loss)$",
-                                re.IGNORECASE)
-_CURVE = _any_of(r"vs|by")
+_OF_ACCELERATION = re.compile(r"(^|\.)(mean|std)_acc$", re.IGNORECASE)
+_FITTED = re.compile(r"(^|[^a-z])(temperature|threshold|scale|shift)s?$", re.IGNORECASE)
+# These words of a report may also describe data: `acc` is an acceleration, and `score` a target.
+_AMBIGUOUS = re.compile(r"(?<![a-z])(acc|score|summary|param|seed|epoch|step|iter)s?(?![a-z])",
+                        re.IGNORECASE)
+_LOG = _any_of(r"val|valid|test|eval|history|vs|by|(log|result|fold|curve)s?")
+_IN_DATA = re.compile(rf"(^|[^a-z])({_DATA})[^a-z.]*\.", re.IGNORECASE)
 # Such names rather have a value for each sample: `y_train_std` is a standardized column.
 _PER_SAMPLE = _any_of(r"train|val|valid|test|eval|(pred|prediction|latent|embedding)s?|batch(es)?"
                       r"|temperatures?")
@@ -61,6 +65,7 @@ _COUNTER = re.compile(r"(global|train|current)?[_/]?(step|epoch|it|iter|iteratio
 RESULTS = _any_of(r"(result|metric|score)s?")
 _STATS = _any_of(r"stats|statistics")
 _NORMALIZER = _any_of(r"norm|normali[sz](er|ation|e)|standardi[sz]er|scaler|rms|whitening|pca")
+_OF_FEATURES = _any_of(r"(norm|normali[sz]er|scaler|hp|param|opt)s|calib(ration)?|conf")
 
 
 def is_of_layer(path: str) -> bool:
@@ -83,7 +88,8 @@ def is_statistic(path: str) -> bool:
 def is_other_than_model(path: str) -> bool:
     """Returns whether it names a statistic or samples. Not a record, as `best` may be a model."""
     entry, _, key = path.rpartition(".")
-    return is_statistic(path) or bool(_SAMPLES.search(entry or key))
+    return is_statistic(path) or bool(_SAMPLES.search(entry or key)) or (
+        may_be_statistic(path, True) and not is_of_log(path, False))
 
 
 def is_of_training(path: str) -> bool:
@@ -101,17 +107,28 @@ def is_clear_statistic(path: str, is_vector: bool) -> bool:
         _NUMBERED.search(path) or (is_vector and _PER_SAMPLE.search(path)))
 
 
-def may_be_statistic(path: str) -> bool:
-    """Returns whether it is named like a statistic, even one of a measure, and is no log's."""
-    return bool(_STATISTIC.search(path) or _LEADING_STATISTIC.search(path)) and not (
-        _NUMBERED.search(path.rstrip("0123456789.")) or _CURVE.search(path))
+def may_be_statistic(path: str, is_vector: bool) -> bool:
+    """Returns whether it is named like a statistic, even of a measure, outside a list."""
+    return bool(_STATISTIC.search(path) or (is_vector and _OF_ACCELERATION.search(path))) and (
+        not _NUMBERED.search(path.rstrip("0123456789.")))
 
 
 def may_be_per_sample(path: str, is_vector: bool) -> bool:
     """Returns whether it may describe single samples, as `last_batch.score_max` does."""
     entry = path.rpartition(".")[0]
-    return bool((_HEAD.search(entry) and not _MEASURE.search(entry))
+    return bool((_IN_DATA.search(path) and not (_MEASURE.search(entry) or _SETTINGS.search(entry)))
                 or (is_vector and _PER_SAMPLE.search(path)))
+
+
+def is_of_log(path: str, fits: bool) -> bool:
+    """Returns whether its name leaves no doubt that the model needs none of it.
+
+    fits: whether its size fits the model, so that it may be a calibration.
+    """
+    plain = re.sub(r"(?i)grad_norm", "grad", path)
+    return bool(_SETTINGS.search(path) or _LOG.search(path)
+                or shows_report(_AMBIGUOUS.sub("", path))) and not (
+        _NORMALIZER.search(plain) or (fits and _FITTED.search(path)))
 
 
 def shows_report(path: str) -> bool:
@@ -134,22 +151,36 @@ def of_steps(paths: Collection[str]) -> set[str]:
     return {path for path, record in records.items() if record in counted}
 
 
-def _is_term(word: str) -> bool:
-    """Returns whether it is a word of the trade, and so names neither a person nor a sample."""
-    return shows_report(word) or (not re.search(r"\d", word) and any(
-        each.search(word) for each in (RECORD, _SAMPLES, _PER_SAMPLE)))
+def _is_term(key: str) -> bool:
+    """Returns whether it has only words of the trade, and so names no person and no sample."""
+    return all(shows_report(f".{word}") or (word.isalpha() and any(each.search(word) for each in (
+        RECORD, _SAMPLES, _PER_SAMPLE, _STATISTIC, _STATS, _NORMALIZER)))
+        for word in re.split(r"[\W_]+", key.strip("_")))
 
 
-def of_tables(paths: Collection[str]) -> set[str]:
-    """Returns the paths in tables whose rows may be people or samples, as in `wages.alice.mean`.
+def _has_features(owner: str) -> bool:
+    """Returns whether the keys below it are features or settings, as in `norm` or `data_stats`."""
+    return not _MEASURE.search(owner) and (
+        any(each.search(owner) for each in (_NORMALIZER, _OF_FEATURES, _SETTINGS))
+        or any(may_be_normalizer(key) and _is_term(key) for key in owner.split(".")))
 
-    The rows of a normalizer are features, and those of a configuration are settings.
+
+def of_tables(paths: Collection[str], top: str = "") -> set[str]:
+    """Returns the paths in tables whose rows may be people or samples.
+
+    A table has two such rows as in `wages.alice.mean`, or three as in `wages.alice`. top: the stem
+    of the file, whose own keys the program has chosen.
     """
     columns: dict[tuple[str, str], dict[str, tuple[str, ...]]] = {}
+    flat: dict[str, list[str]] = {}
     for path in paths:
         owner, _, key = path.rpartition(".")
+        if owner == top or _has_features(owner):
+            continue
         entry, *inner = owner.split(".")
-        row = tuple(word for word in inner if not _is_term(word))
-        if row and not (_NORMALIZER.search(owner) or _SETTINGS.search(owner)):
-            columns.setdefault((entry, key), {})[path] = row
-    return {path for rows in columns.values() if len(set(rows.values())) > 1 for path in rows}
+        columns.setdefault((entry, key), {})[path] = tuple(
+            each for each in inner if not _is_term(each))
+        if not (_is_term(key) or _STATISTIC.search(key)):
+            flat.setdefault(owner, []).append(path)
+    return {path for rows in columns.values() if len(set(rows.values()) - {()}) > 1
+            for path in rows}.union(*(rows for rows in flat.values() if len(rows) > 2))
