@@ -402,6 +402,7 @@ def test_the_logs_of_measures_are_not_exported_and_raise_no_doubt(out, place, nu
     {"loss_mean": [0.5] * 50}, {"metrics": {"thresholds": [0.5] * 50}}, {"val_acc_mean": [0.5] * 6},
     {"loss_mean": {str(epoch): 0.5 for epoch in range(3)}},
     {"grad": {f"layer{at}": {"mean": 0.5, "std": 0.5} for at in range(20)}},
+    {"config": {"rpn": {"score_threshold": 0.5}, "roi": {"score_threshold": 0.25}}},
     {"cv": {f"fold_{at}": {"acc_mean": 0.5} for at in range(5)}}])
 def test_curves_and_tables_of_a_log_are_named_as_left_out(out, place, numbers):
     prefix = save_beside_weights(out, {**numbers, "x_mean": 1.5}, place)
@@ -417,7 +418,7 @@ def test_curves_and_tables_of_a_log_are_named_as_left_out(out, place, numbers):
     {"train_acc_mean": [0.5] * 3}, {"data": {"acc_mean": [0.5] * 3}},
     {"last_batch": {"credit_score_max": 700.5}}, {"acc_mean": [[0.5] * 3, [1.5] * 3]},
     {"acc_mean": [0.5] * 7}, {"prep_seed0": {"acc_std": [0.5] * 7}}, {"mean_acc": [0.5] * 7},
-    {"norm": {"loss_mean": [0.5] * 7}}])
+    {"norm": {"loss_mean": [0.5] * 7}}, {"config": {"acc_mean": [0.5] * 7}}])
 def test_a_statistic_of_a_measure_that_may_be_samples_ends_the_export(out, place, numbers):
     prefix = save_beside_weights(out, numbers, place)
     with pytest.raises(ExportError, match="may belong to the model"):
@@ -478,10 +479,35 @@ def test_a_file_with_a_measure_for_each_person_is_left_out(out, key):
     {"config.train.lr_min": 0.5, "config.data.score_threshold": 0.5}, {"train.loss_mean": 0.5},
     {"hps.gamma": 0.5, "hps.tau": 0.5, "hps.alpha": 0.5}, {"platt.a": 0.5, "platt.b": 0.5},
     {"thresholds.cat": 0.5, "thresholds.dog": 0.5, "thresholds.fox": 0.5},
+    {"model_kwargs.mlp_ratio": 0.5, "model_kwargs.drop": 0.5, "model_kwargs.eps": 0.5},
     {"alpha": 0.5, "beta": 0.5, "gamma": 0.5}])
 def test_settings_and_calibrations_are_no_table(out, numbers):
     save_beside_weights(out, numbers, "file")
     assert out.export().extras == numbers
+
+
+@pytest.mark.parametrize("entry", ["thresholds_by_class", "log_prior", "reward_weights"])
+def test_unknown_numbers_are_never_taken_for_a_log(out, entry):
+    save_beside_weights(out, {entry: {"cat": 0.5, "dog": 0.5, "log_fox": 0.5}}, "file")
+    with pytest.raises(ExportError, match=re.escape(f'{{"files": [":{entry}"]}}')):
+        out.export()
+
+
+@pytest.mark.parametrize("place", PLAIN_PLACES)
+def test_scores_of_people_are_no_statistics_of_features(out, place):
+    save_beside_weights(out, {"stats": {"alice": {"score_mean": 3.5}, "bob": {"score_mean": 2.5}}},
+                        place)
+    with pytest.raises(ExportError, match="may belong to the model"):
+        out.export()
+
+
+@pytest.mark.parametrize("place", PLAIN_PLACES)
+def test_a_large_table_of_measures_displaces_no_normalizer(out, place):
+    table = {row: dict.fromkeys(["mean", "std", "min", "max"], 0.5)
+             for row in ("loss", "val_loss", "lr", "grad_norm")}
+    numbers = {"acc_mean": 1.5, "loss_std": 2.5}
+    prefix = save_beside_weights(out, {"stats": table, **numbers}, place)
+    assert out.export().extras == {prefix + name: each for name, each in numbers.items()}
 
 
 def test_a_table_is_exported_if_the_script_names_it(out):
@@ -495,6 +521,7 @@ def test_a_table_is_exported_if_the_script_names_it(out):
 @pytest.mark.parametrize("entry, rows", [
     ("norm", ["age", "income"]), ("stats", ["input", "target"]), ("stats", ["train", "val"]),
     ("dataset_stats", ["action", "state"]), ("scalers", ["age", "income"]),
+    ("columns", ["heat_loss", "credit_score"]),
     ("stats", ["loss", "reward"]), ("prep", ["age_scaler", "income_scaler"])])
 def test_rows_that_name_features_or_measures_raise_no_doubt(out, place, entry, rows):
     prefix = save_beside_weights(out, {entry: {row: {"mean": 1.5} for row in rows}}, place)

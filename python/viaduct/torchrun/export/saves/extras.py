@@ -9,6 +9,7 @@ A name with a measure, such as `acc` or `loss`, shows a record, unless it also n
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
@@ -57,7 +58,7 @@ def _sorted_out(found: Extras, records: Mapping[str, Tensor], own: Shapes, top: 
                 of_model: Collection[str] = ()) -> Extras:
     """Adds the small statistics among apparent records, and takes out tables.
 
-    Those and the other statistics are doubtful, unless their names show a log.
+    The rest is doubtful. Only a record is left out without a doubt, if its name shows a log.
     """
     named = {name: each for name, each in records.items()
              if each.is_float and words.may_be_statistic(name, _axes(each) > 0)}
@@ -70,13 +71,17 @@ def _sorted_out(found: Extras, records: Mapping[str, Tensor], own: Shapes, top: 
              and (math.prod(each.shape) <= CHANNELS_MAX or words.CALIBRATION.search(name))
              and not (each.problem or name in tables or words.is_numbered(name)
                       or words.may_be_per_sample(name, _axes(each) > 0))}
-    unclear = tables | (named.keys() - (small if len(small) <= STATISTICS_MAX else set()))
+    if len(small) > STATISTICS_MAX:     # a large table must not displace a normalizer beside it
+        columns = Counter(map(words.column, small))
+        single = {name for name in small if columns[words.column(name)] == 1}
+        small = single if len(single) <= STATISTICS_MAX else set()
+    unclear = tables | (named.keys() - small)
     kept: dict[str, Tensor] = {}
     logs: dict[str, Tensor] = {}
     for name, each in {**found.tensors, **named}.items():
         if name in unclear:
-            is_record = name in named or not words.is_statistic(name)
-            is_log = is_record and words.is_of_log(name, _fits(each, own))
+            is_log = name in named and (words.is_of_log(name, _fits(each, own))
+                                        or (words.is_setting(name) and not _axes(each)))
             (logs if is_log else doubtful)[name] = each
         elif name not in doubtful:
             kept[name] = each

@@ -54,7 +54,7 @@ _FITTED = re.compile(r"(^|[^a-z])(temperature|threshold|scale|shift)s?$", re.IGN
 _AMBIGUOUS = re.compile(r"(?<![a-z])(acc|score|summary|param|seed|epoch|step|iter)s?(?![a-z])",
                         re.IGNORECASE)
 _LOG = _any_of(r"val|valid|test|eval|history|vs|by|(log|result|fold|curve)s?")
-_IN_DATA = re.compile(rf"(^|[^a-z])({_DATA})[^a-z.]*\.", re.IGNORECASE)
+_IN_DATA = re.compile(rf"(^|[^a-z])({_DATA}|logs?)[^a-z.]*\.", re.IGNORECASE)
 # Such names rather have a value for each sample: `y_train_std` is a standardized column.
 _PER_SAMPLE = _any_of(r"train|val|valid|test|eval|(pred|prediction|latent|embedding)s?|batch(es)?"
                       r"|temperatures?")
@@ -65,7 +65,8 @@ _COUNTER = re.compile(r"(global|train|current)?[_/]?(step|epoch|it|iter|iteratio
 RESULTS = _any_of(r"(result|metric|score)s?")
 _STATS = _any_of(r"stats|statistics")
 _NORMALIZER = _any_of(r"norm|normali[sz](er|ation|e)|standardi[sz]er|scaler|rms|whitening|pca")
-_OF_FEATURES = _any_of(r"(norm|normali[sz]er|scaler|hp|param|opt)s|calib(ration)?|conf")
+_OF_FEATURES = _any_of(r"(norm|normali[sz]er|scaler|opt|kwarg|param)s|calib(ration)?|conf|hps?|hyp"
+                       r"|hyper_?params?|agent|criterion|early_?stop(ping|per)?")
 
 
 def is_of_layer(path: str) -> bool:
@@ -97,6 +98,10 @@ def is_of_training(path: str) -> bool:
     return not is_statistic(path) and any(each.search(path) for each in (RECORD, _SETTINGS, _HEAD))
 
 
+def is_setting(path: str) -> bool:
+    return bool(_SETTINGS.search(path))
+
+
 def may_be_samples(path: str) -> bool:
     return bool(_SAMPLES.search(re.sub(r"(?<=[a-z])(?=[A-Z])", "_", path)))     # ReplayBuffer
 
@@ -125,10 +130,9 @@ def is_of_log(path: str, fits: bool) -> bool:
 
     fits: whether its size fits the model, so that it may be a calibration.
     """
-    plain = re.sub(r"(?i)grad_norm", "grad", path)
-    return bool(_SETTINGS.search(path) or _LOG.search(path)
-                or shows_report(_AMBIGUOUS.sub("", path))) and not (
-        _NORMALIZER.search(plain) or (fits and _FITTED.search(path)))
+    plain = re.sub(r"(?i)(grad|param|weight)_norm|loss_scale", "", path)
+    return bool(_LOG.search(path) or shows_report(_AMBIGUOUS.sub("", path))) and not (
+        _NORMALIZER.search(plain) or (fits and _FITTED.search(plain)))
 
 
 def shows_report(path: str) -> bool:
@@ -152,9 +156,10 @@ def of_steps(paths: Collection[str]) -> set[str]:
 
 
 def _is_term(key: str) -> bool:
-    """Returns whether it has only words of the trade, and so names no person and no sample."""
-    return all(shows_report(f".{word}") or (word.isalpha() and any(each.search(word) for each in (
-        RECORD, _SAMPLES, _PER_SAMPLE, _STATISTIC, _STATS, _NORMALIZER)))
+    """Returns whether it has a measure or only words of the trade, and so names no person."""
+    terms = RECORD, _SAMPLES, _PER_SAMPLE, _STATISTIC, _STATS, _NORMALIZER
+    return bool(_MEASURE.search(key)) or all(
+        shows_report(f".{word}") or (word.isalpha() and any(each.search(word) for each in terms))
         for word in re.split(r"[\W_]+", key.strip("_")))
 
 
@@ -163,6 +168,11 @@ def _has_features(owner: str) -> bool:
     return not _MEASURE.search(owner) and (
         any(each.search(owner) for each in (_NORMALIZER, _OF_FEATURES, _SETTINGS))
         or any(may_be_normalizer(key) and _is_term(key) for key in owner.split(".")))
+
+
+def column(path: str) -> tuple[str, str]:
+    """Returns what the rows of a table share: the first key and the last one."""
+    return path.partition(".")[0], path.rpartition(".")[2]
 
 
 def of_tables(paths: Collection[str], top: str = "") -> set[str]:
@@ -175,11 +185,10 @@ def of_tables(paths: Collection[str], top: str = "") -> set[str]:
     flat: dict[str, list[str]] = {}
     for path in paths:
         owner, _, key = path.rpartition(".")
-        if owner == top or _has_features(owner):
+        if owner == top or (_has_features(owner) and not shows_report(f".{key}")):
             continue
-        entry, *inner = owner.split(".")
-        columns.setdefault((entry, key), {})[path] = tuple(
-            each for each in inner if not _is_term(each))
+        columns.setdefault(column(path), {})[path] = tuple(
+            each for each in owner.split(".")[1:] if not _is_term(each))
         if not (_is_term(key) or _STATISTIC.search(key)):
             flat.setdefault(owner, []).append(path)
     return {path for rows in columns.values() if len(set(rows.values()) - {()}) > 1
