@@ -60,9 +60,9 @@ def groups_in(saved):
 def beside(found, entry):
     """The values that go into the export with that entry, and the entries that do not."""
     taken = groups.below(found, entry)
-    kept, left_out, doubtful = extras.beside(found, taken, {
+    kept, left_out, doubtful, logs = extras.beside(found, taken, {
         name: each.shape for name, each in taken.items()})
-    assert not doubtful
+    assert not doubtful and not logs
     return {name: each.tolist() for name, each in safetensors.torch.load(
         converted(kept)).items()}, left_out
 
