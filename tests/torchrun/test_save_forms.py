@@ -510,6 +510,13 @@ def test_a_large_table_of_measures_displaces_no_normalizer(out, place):
     assert out.export().extras == {prefix + name: each for name, each in numbers.items()}
 
 
+def test_a_table_of_scores_ends_the_export_though_most_names_are_terms(out):
+    scores = {name: {"mean": 3.5} for name in ("mae", "max", "bob")}
+    save_beside_weights(out, {"scores": scores}, "file")
+    with pytest.raises(ExportError, match=re.escape('{"files": [":scores"]}')):
+        out.export()
+
+
 def test_a_table_is_exported_if_the_script_names_it(out):
     save_beside_weights(out, {"imu": {"wrist": {"acc_mean": 3.5}, "ankle": {"acc_mean": 2.5}}},
                         "file")

@@ -191,5 +191,10 @@ def of_tables(paths: Collection[str], top: str = "") -> set[str]:
             each for each in owner.split(".")[1:] if not _is_term(each))
         if not (_is_term(key) or _STATISTIC.search(key)):
             flat.setdefault(owner, []).append(path)
-    return {path for rows in columns.values() if len(set(rows.values()) - {()}) > 1
-            for path in rows}.union(*(rows for rows in flat.values() if len(rows) > 2))
+    tables = {path for rows in flat.values() if len(rows) > 2 for path in rows}
+    for (entry, key), cells in columns.items():
+        names = set(cells.values())
+        # A person may be named like a term, as Max is. So among measures, one other name suffices.
+        if len(names if shows_report(f"{entry}.{key}") else names - {()}) > 1:
+            tables.update(cells)
+    return tables
