@@ -178,8 +178,10 @@ def column(path: str) -> tuple[str, str]:
 def of_tables(paths: Collection[str], top: str = "") -> set[str]:
     """Returns the paths in tables whose rows may be people or samples.
 
-    A table has two such rows as in `wages.alice.mean`, or three as in `wages.alice`. top: the stem
-    of the file, whose own keys the program has chosen.
+    A table has two such rows as in `wages.alice.mean`, or three as in `wages.alice`. A table of
+    measures needs only one such row beside another row.
+
+    top: the stem of the file, whose own keys the program has chosen.
     """
     columns: dict[tuple[str, str], dict[str, tuple[str, ...]]] = {}
     flat: dict[str, list[str]] = {}
