@@ -399,7 +399,8 @@ def test_the_logs_of_measures_are_not_exported_and_raise_no_doubt(out, place, nu
 
 @pytest.mark.parametrize("place", PLAIN_PLACES)
 @pytest.mark.parametrize("numbers", [
-    {"loss_mean": [0.5] * 50}, {"metrics": {"thresholds": [0.5] * 50}}, {"val_acc_mean": [0.5] * 6},
+    {"loss_mean": [0.5] * 50}, {"metrics": {"thresholds": [0.5] * 50}}, {"val_acc_mean": [0.5] * 7},
+    {"fold_0": {"acc_mean": [0.5] * 50}}, {"val_acc_mean": [0.5] * 3},
     {"loss_mean": {str(epoch): 0.5 for epoch in range(3)}},
     {"grad": {f"layer{at}": {"mean": 0.5, "std": 0.5} for at in range(20)}},
     {"config": {"rpn": {"score_threshold": 0.5}, "roi": {"score_threshold": 0.25}}},
@@ -415,6 +416,7 @@ def test_curves_and_tables_of_a_log_are_named_as_left_out(out, place, numbers):
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize("numbers", [
     {"anomaly_score_max": [0.5] * 6}, {"norm": {"acc_mean": [0.5] * 6}},      # as wide as a layer
+    {"loss_mean": [0.5] * 6}, {"val_loss_std": [0.5] * 6}, {"fold_0": {"acc_mean": [0.5] * 6}},
     {"train_acc_mean": [0.5] * 3}, {"data": {"acc_mean": [0.5] * 3}},
     {"last_batch": {"credit_score_max": 700.5}}, {"acc_mean": [[0.5] * 3, [1.5] * 3]},
     {"acc_mean": [0.5] * 7}, {"prep_seed0": {"acc_std": [0.5] * 7}}, {"mean_acc": [0.5] * 7},
@@ -427,6 +429,24 @@ def test_a_statistic_of_a_measure_that_may_be_samples_ends_the_export(out, place
     assert found.extras == {}
     assert {each.rpartition(":")[2].partition(".")[0] for each in found.left_out} == (
         {prefix[:-1]} if prefix else set(numbers))
+
+
+@pytest.mark.parametrize("place", PLAIN_PLACES)
+@pytest.mark.parametrize("start", ["fold_0.", "fold0_", "results.", "by_sensor.", "Log."])
+def test_half_of_a_normalizer_is_not_taken_for_a_log(out, place, start):
+    numbers = {f"{start}acc_mean": [0.5] * 7, f"{start}gyro_mean": [1.5] * 3}
+    prefix = save_beside_weights(out, numbers, place)
+    with pytest.raises(ExportError, match="may belong to the model"):
+        out.export()
+    if not prefix:
+        assert out.export(files=[f":{start}acc_mean"]).extras == numbers
+
+
+@pytest.mark.parametrize("place", PLAIN_PLACES)
+@pytest.mark.parametrize("curve", ["fold_0.loss_mean", "fold_0.val_acc_mean", "history.acc_mean"])
+def test_a_curve_beside_the_normalizer_of_a_fold_raises_no_doubt(out, place, curve):
+    prefix = save_beside_weights(out, {curve: [0.5] * 7, "fold_0.gyro_mean": [1.5] * 3}, place)
+    assert out.export().extras == {f"{prefix}fold_0.gyro_mean": [1.5] * 3}
 
 
 def test_a_file_with_a_scale_for_each_class_ends_the_export(out):

@@ -49,6 +49,14 @@ def _fits(tensor: Tensor, own: Shapes) -> bool:
         count <= CHANNELS_MAX or any(count in shape for shape in own.values()))
 
 
+def _is_log(name: str, tensor: Tensor, own: Shapes, exported: Collection[str]) -> bool:
+    """Returns whether a record can be left out. A vector as wide as a layer may be per feature."""
+    fits = _fits(tensor, own)
+    if fits and math.prod(tensor.shape) > CHANNELS_MAX:
+        return False
+    return words.is_of_log(name, fits, exported) or (words.is_setting(name) and not _axes(tensor))
+
+
 def _is_clear_statistic(name: str, tensor: Tensor, own: Shapes) -> bool:
     """Returns whether name and shape show a statistic. Samples may also be named `images_norm`."""
     return _fits(tensor, own) and words.is_clear_statistic(name, _axes(tensor) > 0)
@@ -76,15 +84,15 @@ def _sorted_out(found: Extras, records: Mapping[str, Tensor], own: Shapes, top: 
         single = {name for name in small if columns[words.column(name)] == 1}
         small = single if len(single) <= STATISTICS_MAX else set()
     unclear = tables | (named.keys() - small)
-    kept: dict[str, Tensor] = {}
+    kept = {name: each for name, each in {**found.tensors, **named}.items()
+            if name not in unclear and name not in doubtful}
+    exported = {word for name in kept if words.is_statistic(name)
+                for word in words.words_of_logs(name)}
     logs: dict[str, Tensor] = {}
     for name, each in {**found.tensors, **named}.items():
         if name in unclear:
-            is_log = name in named and (words.is_of_log(name, _fits(each, own))
-                                        or (words.is_setting(name) and not _axes(each)))
+            is_log = name in named and _is_log(name, each, own, exported)
             (logs if is_log else doubtful)[name] = each
-        elif name not in doubtful:
-            kept[name] = each
     return Extras(kept, found.left_out, {**found.doubtful, **doubtful}, logs)
 
 

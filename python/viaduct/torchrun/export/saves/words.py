@@ -125,13 +125,19 @@ def may_be_per_sample(path: str, is_vector: bool) -> bool:
                 or (is_vector and _PER_SAMPLE.search(path)))
 
 
-def is_of_log(path: str, fits: bool) -> bool:
+def words_of_logs(path: str) -> set[str]:
+    return {word for word in re.findall("[a-z]+", path.lower()) if _LOG.fullmatch(word)}
+
+
+def is_of_log(path: str, fits: bool, exported: Collection[str] = ()) -> bool:
     """Returns whether its name leaves no doubt that the model needs none of it.
 
     fits: whether its size fits the model, so that it may be a calibration.
+    exported: words that show no log here, because a statistic of the model has them too.
     """
     plain = re.sub(r"(?i)(grad|param|weight)_norm|loss_scale", "", path)
-    return bool(_LOG.search(path) or shows_report(_AMBIGUOUS.sub("", path))) and not (
+    signs = words_of_logs(path).difference(exported)
+    return bool(signs or shows_report(_AMBIGUOUS.sub("", path))) and not (
         _NORMALIZER.search(plain) or (fits and _FITTED.search(plain)))
 
 
