@@ -400,12 +400,10 @@ def test_the_logs_of_measures_are_not_exported_and_raise_no_doubt(out, place, nu
 @pytest.mark.parametrize("place", PLAIN_PLACES)
 @pytest.mark.parametrize("numbers", [
     {"loss_mean": [0.5] * 50}, {"metrics": {"thresholds": [0.5] * 50}}, {"val_acc_mean": [0.5] * 7},
-    {"fold_0": {"acc_mean": [0.5] * 50}}, {"val_acc_mean": [0.5] * 3},
-    {"loss_mean": {str(epoch): 0.5 for epoch in range(3)}},
-    {"grad": {f"layer{at}": {"mean": 0.5, "std": 0.5} for at in range(20)}},
-    {"config": {"rpn": {"score_threshold": 0.5}, "roi": {"score_threshold": 0.25}}},
-    {"cv": {f"fold_{at}": {"acc_mean": 0.5} for at in range(5)}}])
-def test_curves_and_tables_of_a_log_are_named_as_left_out(out, place, numbers):
+    {"log": {"score_mean": [0.5] * 50}}, {"val_acc_mean": [0.5] * 3}, {"logs": {"loss_max": 0.5}},
+    {"history": {"loss_mean": [0.5] * 6}},      # as many epochs as a layer is wide
+    {"loss_mean": {str(epoch): 0.5 for epoch in range(3)}}])
+def test_the_statistics_of_a_log_are_named_as_left_out(out, place, numbers):
     prefix = save_beside_weights(out, {**numbers, "x_mean": 1.5}, place)
     found = out.export()
     assert found.extras == {prefix + "x_mean": 1.5}
@@ -432,7 +430,7 @@ def test_a_statistic_of_a_measure_that_may_be_samples_ends_the_export(out, place
 
 
 @pytest.mark.parametrize("place", PLAIN_PLACES)
-@pytest.mark.parametrize("start", ["fold_0.", "fold0_", "results.", "by_sensor.", "Log."])
+@pytest.mark.parametrize("start", ["fold_0.", "fold0_", "results.", "by_sensor.", "log_"])
 def test_half_of_a_normalizer_is_not_taken_for_a_log(out, place, start):
     numbers = {f"{start}acc_mean": [0.5] * 7, f"{start}gyro_mean": [1.5] * 3}
     prefix = save_beside_weights(out, numbers, place)
@@ -489,9 +487,11 @@ def test_a_table_of_people_ends_the_export_and_its_names_stay_unsaid(out, place,
 
 
 @pytest.mark.parametrize("key", ["f1_mean", "dice_mean"])
-def test_a_file_with_a_measure_for_each_person_is_left_out(out, key):
+def test_a_file_with_a_measure_for_each_person_ends_the_export(out, key):
     save_beside_weights(out, {"alice": {key: 0.5}, "bob": {key: 0.25}}, "users.json")
-    found = out.export()
+    with pytest.raises(ExportError, match="users.json"):
+        out.export()
+    found = out.export(files=[])
     assert (found.extras, found.left_out) == ({}, ["users.json"])
 
 
@@ -522,12 +522,21 @@ def test_scores_of_people_are_no_statistics_of_features(out, place):
 
 
 @pytest.mark.parametrize("place", PLAIN_PLACES)
-def test_a_large_table_of_measures_displaces_no_normalizer(out, place):
-    table = {row: dict.fromkeys(["mean", "std", "min", "max"], 0.5)
-             for row in ("loss", "val_loss", "lr", "grad_norm")}
-    numbers = {"acc_mean": 1.5, "loss_std": 2.5}
-    prefix = save_beside_weights(out, {"stats": table, **numbers}, place)
-    assert out.export().extras == {prefix + name: each for name, each in numbers.items()}
+@pytest.mark.parametrize("entry, cells", [
+    ("config", ["score_threshold", "rpn.score_threshold"]),
+    ("config", ["norm.wrist.acc.mean", "norm.ankle.acc.mean"]),
+    ("detector", ["loss_mean", "pump.loss_mean"]), ("detector", ["pump.loss.std", "fan.loss.std"]),
+    ("detector", [f"loss_{at}_mean" for at in range(17)]),
+    ("scores", ["alice_acc.mean", "bob_acc.mean"]),
+    ("columns", ["heat_loss.mean", "credit_score.mean"])])
+def test_a_table_of_measures_is_neither_lost_nor_exported_unasked(out, place, entry, cells):
+    numbers = {f"{entry}.{cell}": 0.5 for cell in cells}
+    prefix = save_beside_weights(out, numbers, place)
+    with pytest.raises(ExportError, match="may belong to the model"):
+        out.export()
+    assert out.export(files=[]).extras == {}
+    if not prefix:
+        assert out.export(files=[f":{entry}"]).extras == numbers
 
 
 def test_a_table_of_scores_ends_the_export_though_most_names_are_terms(out):
@@ -548,7 +557,6 @@ def test_a_table_is_exported_if_the_script_names_it(out):
 @pytest.mark.parametrize("entry, rows", [
     ("norm", ["age", "income"]), ("stats", ["input", "target"]), ("stats", ["train", "val"]),
     ("dataset_stats", ["action", "state"]), ("scalers", ["age", "income"]),
-    ("columns", ["heat_loss", "credit_score"]),
     ("stats", ["loss", "reward"]), ("prep", ["age_scaler", "income_scaler"])])
 def test_rows_that_name_features_or_measures_raise_no_doubt(out, place, entry, rows):
     prefix = save_beside_weights(out, {entry: {row: {"mean": 1.5} for row in rows}}, place)

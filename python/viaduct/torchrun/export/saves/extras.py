@@ -9,7 +9,6 @@ A name with a measure, such as `acc` or `loss`, shows a record, unless it also n
 from __future__ import annotations
 
 import math
-from collections import Counter
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
@@ -26,7 +25,7 @@ class Extras(NamedTuple):
     tensors: dict[str, Tensor]      # by their whole names in the save
     left_out: list[str]             # entries: other models, and samples
     doubtful: dict[str, Tensor]
-    logs: Mapping[str, Tensor] = {}     # statistics and tables that are left out without a doubt
+    logs: Mapping[str, Tensor] = {}     # statistics that are left out without a doubt
 
 
 def _is_unknown(name: str, tensor: Tensor) -> bool:
@@ -49,12 +48,12 @@ def _fits(tensor: Tensor, own: Shapes) -> bool:
         count <= CHANNELS_MAX or any(count in shape for shape in own.values()))
 
 
-def _is_log(name: str, tensor: Tensor, own: Shapes, exported: Collection[str]) -> bool:
-    """Returns whether a record can be left out. A vector as wide as a layer may be per feature."""
+def _is_log(name: str, tensor: Tensor, own: Shapes) -> bool:
+    """Returns whether it is a log. A long vector that fits a layer may have a value per feature."""
     fits = _fits(tensor, own)
-    if fits and math.prod(tensor.shape) > CHANNELS_MAX:
+    if fits and math.prod(tensor.shape) > CHANNELS_MAX and not words.CURVES.search(name):
         return False
-    return words.is_of_log(name, fits, exported) or (words.is_setting(name) and not _axes(tensor))
+    return words.is_of_log(name, fits)
 
 
 def _is_clear_statistic(name: str, tensor: Tensor, own: Shapes) -> bool:
@@ -64,35 +63,28 @@ def _is_clear_statistic(name: str, tensor: Tensor, own: Shapes) -> bool:
 
 def _sorted_out(found: Extras, records: Mapping[str, Tensor], own: Shapes, top: str = "",
                 of_model: Collection[str] = ()) -> Extras:
-    """Adds the small statistics among apparent records, and takes out tables.
+    """Adds the small statistics among apparent records, and takes out logs and tables.
 
-    The rest is doubtful. Only a record is left out without a doubt, if its name shows a log.
+    Only its own name and shape make a record a log. So the entries beside it may raise a doubt,
+    but they never cause it to be left out without one.
     """
     named = {name: each for name, each in records.items()
              if each.is_float and words.may_be_statistic(name, _axes(each) > 0)}
-    rows = [name for name in found.tensors if name not in of_model]
-    is_large = len(rows) > STATISTICS_MAX
-    doubtful = {name: found.tensors[name] for name in rows if is_large or words.is_numbered(name)}
-    tables = words.of_tables([*rows, *named], top) - doubtful.keys()
     # A longer vector may have a score for each sample, and fit the model only by chance.
     small = {name for name, each in named.items() if _fits(each, own)
              and (math.prod(each.shape) <= CHANNELS_MAX or words.CALIBRATION.search(name))
-             and not (each.problem or name in tables or words.is_numbered(name)
+             and not (each.problem or words.is_numbered(name)
                       or words.may_be_per_sample(name, _axes(each) > 0))}
-    if len(small) > STATISTICS_MAX:     # a large table must not displace a normalizer beside it
-        columns = Counter(map(words.column, small))
-        single = {name for name in small if columns[words.column(name)] == 1}
-        small = single if len(single) <= STATISTICS_MAX else set()
-    unclear = tables | (named.keys() - small)
-    kept = {name: each for name, each in {**found.tensors, **named}.items()
-            if name not in unclear and name not in doubtful}
-    exported = {word for name in kept if words.is_statistic(name)
-                for word in words.words_of_logs(name)}
-    logs: dict[str, Tensor] = {}
-    for name, each in {**found.tensors, **named}.items():
-        if name in unclear:
-            is_log = name in named and _is_log(name, each, own, exported)
-            (logs if is_log else doubtful)[name] = each
+    logs = {name: each for name, each in named.items()
+            if name not in small and _is_log(name, each, own)}
+    rows = [name for name in found.tensors if name not in of_model]
+    unclear = (named.keys() - small) | words.of_tables([*rows, *named], top)
+    unclear.update(name for name in rows if len(rows) > STATISTICS_MAX or words.is_numbered(name))
+    if len(small) > STATISTICS_MAX:
+        unclear.update(small)
+    rest = {name: each for name, each in {**found.tensors, **named}.items() if name not in logs}
+    kept = {name: each for name, each in rest.items() if name not in unclear}
+    doubtful = {name: each for name, each in rest.items() if name in unclear}
     return Extras(kept, found.left_out, {**found.doubtful, **doubtful}, logs)
 
 

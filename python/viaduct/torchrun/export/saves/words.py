@@ -53,7 +53,9 @@ _FITTED = re.compile(r"(^|[^a-z])(temperature|threshold|scale|shift)s?$", re.IGN
 # These words of a report may also describe data: `acc` is an acceleration, and `score` a target.
 _AMBIGUOUS = re.compile(r"(?<![a-z])(acc|score|summary|param|seed|epoch|step|iter)s?(?![a-z])",
                         re.IGNORECASE)
-_LOG = _any_of(r"val|valid|test|eval|history|vs|by|(log|result|fold|curve)s?")
+_HELD_OUT = _any_of(r"val|valid|test|eval")
+# `log` must end a key, because `log_acc_mean` may be the mean of a logarithm.
+CURVES = re.compile(r"(^|[^a-z])((history|curves?|vs)([^a-z]|$)|logs?\.)", re.IGNORECASE)
 _IN_DATA = re.compile(rf"(^|[^a-z])({_DATA}|logs?)[^a-z.]*\.", re.IGNORECASE)
 # Such names rather have a value for each sample: `y_train_std` is a standardized column.
 _PER_SAMPLE = _any_of(r"train|val|valid|test|eval|(pred|prediction|latent|embedding)s?|batch(es)?"
@@ -98,10 +100,6 @@ def is_of_training(path: str) -> bool:
     return not is_statistic(path) and any(each.search(path) for each in (RECORD, _SETTINGS, _HEAD))
 
 
-def is_setting(path: str) -> bool:
-    return bool(_SETTINGS.search(path))
-
-
 def may_be_samples(path: str) -> bool:
     return bool(_SAMPLES.search(re.sub(r"(?<=[a-z])(?=[A-Z])", "_", path)))     # ReplayBuffer
 
@@ -125,19 +123,14 @@ def may_be_per_sample(path: str, is_vector: bool) -> bool:
                 or (is_vector and _PER_SAMPLE.search(path)))
 
 
-def words_of_logs(path: str) -> set[str]:
-    return {word for word in re.findall("[a-z]+", path.lower()) if _LOG.fullmatch(word)}
-
-
-def is_of_log(path: str, fits: bool, exported: Collection[str] = ()) -> bool:
+def is_of_log(path: str, fits: bool) -> bool:
     """Returns whether its name leaves no doubt that the model needs none of it.
 
     fits: whether its size fits the model, so that it may be a calibration.
-    exported: words that show no log here, because a statistic of the model has them too.
     """
     plain = re.sub(r"(?i)(grad|param|weight)_norm|loss_scale", "", path)
-    signs = words_of_logs(path).difference(exported)
-    return bool(signs or shows_report(_AMBIGUOUS.sub("", path))) and not (
+    is_record = _HELD_OUT.search(path) or shows_report(_AMBIGUOUS.sub("", path))
+    return bool(is_record or CURVES.search(path)) and not (
         _NORMALIZER.search(plain) or (fits and _FITTED.search(plain)))
 
 
@@ -162,9 +155,9 @@ def of_steps(paths: Collection[str]) -> set[str]:
 
 
 def _is_term(key: str) -> bool:
-    """Returns whether it has a measure or only words of the trade, and so names no person."""
+    """Returns whether it has only words of the trade, and so names no person."""
     terms = RECORD, _SAMPLES, _PER_SAMPLE, _STATISTIC, _STATS, _NORMALIZER
-    return bool(_MEASURE.search(key)) or all(
+    return all(
         shows_report(f".{word}") or (word.isalpha() and any(each.search(word) for each in terms))
         for word in re.split(r"[\W_]+", key.strip("_")))
 
@@ -174,11 +167,6 @@ def _has_features(owner: str) -> bool:
     return not _MEASURE.search(owner) and (
         any(each.search(owner) for each in (_NORMALIZER, _OF_FEATURES, _SETTINGS))
         or any(may_be_normalizer(key) and _is_term(key) for key in owner.split(".")))
-
-
-def column(path: str) -> tuple[str, str]:
-    """Returns what the rows of a table share: the first key and the last one."""
-    return path.partition(".")[0], path.rpartition(".")[2]
 
 
 def of_tables(paths: Collection[str], top: str = "") -> set[str]:
@@ -195,7 +183,7 @@ def of_tables(paths: Collection[str], top: str = "") -> set[str]:
         owner, _, key = path.rpartition(".")
         if owner == top or (_has_features(owner) and not shows_report(f".{key}")):
             continue
-        columns.setdefault(column(path), {})[path] = tuple(
+        columns.setdefault((path.partition(".")[0], key), {})[path] = tuple(
             each for each in owner.split(".")[1:] if not _is_term(each))
         if not (_is_term(key) or _STATISTIC.search(key)):
             flat.setdefault(owner, []).append(path)
