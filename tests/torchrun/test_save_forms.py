@@ -402,6 +402,7 @@ def test_the_logs_of_measures_are_not_exported_and_raise_no_doubt(out, place, nu
     {"loss_mean": [0.5] * 50}, {"metrics": {"thresholds": [0.5] * 50}}, {"val_acc_mean": [0.5] * 7},
     {"log": {"score_mean": [0.5] * 50}}, {"val_acc_mean": [0.5] * 3}, {"logs": {"loss_max": 0.5}},
     {"history": {"loss_mean": [0.5] * 6}},      # as many epochs as a layer is wide
+    {"train": {"loss_mean": 0.5}},
     {"loss_mean": {str(epoch): 0.5 for epoch in range(3)}}])
 def test_the_statistics_of_a_log_are_named_as_left_out(out, place, numbers):
     prefix = save_beside_weights(out, {**numbers, "x_mean": 1.5}, place)
@@ -415,6 +416,7 @@ def test_the_statistics_of_a_log_are_named_as_left_out(out, place, numbers):
 @pytest.mark.parametrize("numbers", [
     {"anomaly_score_max": [0.5] * 6}, {"norm": {"acc_mean": [0.5] * 6}},      # as wide as a layer
     {"loss_mean": [0.5] * 6}, {"val_loss_std": [0.5] * 6}, {"fold_0": {"acc_mean": [0.5] * 6}},
+    {"train": {"alice_score_mean": 0.5}}, {"replay_state": {"score_max": [0.5] * 3}},
     {"train_acc_mean": [0.5] * 3}, {"data": {"acc_mean": [0.5] * 3}},
     {"last_batch": {"credit_score_max": 700.5}}, {"acc_mean": [[0.5] * 3, [1.5] * 3]},
     {"acc_mean": [0.5] * 7}, {"prep_seed0": {"acc_std": [0.5] * 7}}, {"mean_acc": [0.5] * 7},
@@ -486,6 +488,14 @@ def test_a_table_of_people_ends_the_export_and_its_names_stay_unsaid(out, place,
     assert "alice" not in f"{stop.value} {found.left_out}"
 
 
+def test_a_person_stays_unnamed_if_the_other_rows_are_logs(out):
+    users = {"alice": {"loss_mean": [0.5] * 6}, "bob": {"loss_mean": [0.5] * 50}}
+    save_beside_weights(out, {"users": users}, "file")
+    with pytest.raises(ExportError, match=re.escape('{"files": [":users"]}')):
+        out.export()
+    assert [each.rpartition(":")[2] for each in out.export(files=[]).left_out] == ["users"]
+
+
 @pytest.mark.parametrize("key", ["f1_mean", "dice_mean"])
 def test_a_file_with_a_measure_for_each_person_ends_the_export(out, key):
     save_beside_weights(out, {"alice": {key: 0.5}, "bob": {key: 0.25}}, "users.json")
@@ -496,7 +506,7 @@ def test_a_file_with_a_measure_for_each_person_ends_the_export(out, key):
 
 
 @pytest.mark.parametrize("numbers", [
-    {"config.train.lr_min": 0.5, "config.data.score_threshold": 0.5}, {"train.loss_mean": 0.5},
+    {"config.train.lr_min": 0.5, "config.data.score_threshold": 0.5},
     {"hps.gamma": 0.5, "hps.tau": 0.5, "hps.alpha": 0.5}, {"platt.a": 0.5, "platt.b": 0.5},
     {"thresholds.cat": 0.5, "thresholds.dog": 0.5, "thresholds.fox": 0.5},
     {"model_kwargs.mlp_ratio": 0.5, "model_kwargs.drop": 0.5, "model_kwargs.eps": 0.5},

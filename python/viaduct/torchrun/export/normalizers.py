@@ -88,7 +88,7 @@ def beside(source: Source, saved: choice.Saved, taken: Mapping[str, Tensor], own
         tensors.check(kept, source.saved_bytes(saved.path))
     names = [name for name in doubtful if name not in kept]
     # The keys of a table may be people's names, so only its entry is named.
-    rows = set(names) if len(names) > DOUBTS_MAX else words.of_tables(doubtful)
+    rows = set(names) if len(names) > DOUBTS_MAX else words.of_tables([*doubtful, *logs])
     doubts = list(dict.fromkeys(":" + (name.partition(".")[0] if name in rows else name)
                                 for name in names))
     entries = [*rest, *(name.partition(".")[0] for name in logs if name not in kept)]

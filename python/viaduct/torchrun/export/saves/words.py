@@ -56,7 +56,6 @@ _AMBIGUOUS = re.compile(r"(?<![a-z])(acc|score|summary|param|seed|epoch|step|ite
 _HELD_OUT = _any_of(r"val|valid|test|eval")
 # `log` must end a key, because `log_acc_mean` may be the mean of a logarithm.
 CURVES = re.compile(r"(^|[^a-z])((history|curves?|vs)([^a-z]|$)|logs?\.)", re.IGNORECASE)
-_IN_DATA = re.compile(rf"(^|[^a-z])({_DATA}|logs?)[^a-z.]*\.", re.IGNORECASE)
 # Such names rather have a value for each sample: `y_train_std` is a standardized column.
 _PER_SAMPLE = _any_of(r"train|val|valid|test|eval|(pred|prediction|latent|embedding)s?|batch(es)?"
                       r"|temperatures?")
@@ -119,7 +118,7 @@ def may_be_statistic(path: str, is_vector: bool) -> bool:
 def may_be_per_sample(path: str, is_vector: bool) -> bool:
     """Returns whether it may describe single samples, as `last_batch.score_max` does."""
     entry = path.rpartition(".")[0]
-    return bool((_IN_DATA.search(path) and not (_MEASURE.search(entry) or _SETTINGS.search(entry)))
+    return bool((_HEAD.search(entry) and not (_MEASURE.search(entry) or _SETTINGS.search(entry)))
                 or (is_vector and _PER_SAMPLE.search(path)))
 
 
