@@ -22,6 +22,8 @@ RANK, SIZE = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
 ALL, TOTAL = list(range(SIZE)), sum(range(SIZE))
 IS_NEW = torch.__version__ >= "2.9"
 BINDS_CPUS = torch.__version__ >= "2.16"    # bound_mesh.py splits groups with earlier versions
+# Plain PyTorch 2.4 can hang if it frees a gloo group whose thread still holds the last tensor.
+KEPT_GROUPS = []
 
 
 def own(count=1):
@@ -51,6 +53,7 @@ def check_objects():
 
 def check_subgroups():
     groups = {ranks: dist.new_group(ranks) for ranks in [(0, 1), (2, 3), (0, 2), (1, 2, 3)]}
+    KEPT_GROUPS.extend(groups.values() if torch.__version__ < "2.8" else ())
     mine = [(ranks, own()) for ranks in groups if RANK in ranks]
     works = [dist.all_reduce(value, group=groups[ranks], async_op=True)
              for ranks, value in mine[::1 if RANK < 2 else -1]]     # groups need no common order
