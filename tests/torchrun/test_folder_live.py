@@ -159,6 +159,28 @@ def test_a_name_stays_deleted_after_a_hard_link_has_changed_the_time(make, has_a
     assert run.files() == dict.fromkeys(kept, content(1, MIB))
 
 
+@pytest.mark.parametrize("data", [b"", b"line\n", b"line\n" * MIB], ids=len)
+@pytest.mark.parametrize("linker", [0, 1])
+def test_the_names_of_a_log_stay_deleted_after_an_append_of_nothing(make, data, linker):
+    run = started(make)
+    run.world.bulk_flows.clear()
+    run.write(0, "rows.jsonl", data, "wb" if data else "ab")
+    run.barrier()
+    with run.open(0, "rows.jsonl", "ab"):
+        os.utime(run.roots[0] / "rows.jsonl", (1e9, 1e9))
+        run.barrier()
+    run.barrier()
+    os.link(run.roots[linker] / "rows.jsonl", run.roots[linker] / "best.pt")
+    run.call([linker], [1 - linker])
+    run.call([1 - linker], [])
+    for name in "rows.jsonl", "best.pt":
+        (run.roots[linker] / name).unlink()
+    run.world.bulk_flows.set()
+    run.barrier()
+    run.barrier()
+    assert run.files() == {}
+
+
 @pytest.mark.parametrize("change", ["mode", "bytes"])
 def test_a_change_is_sent_that_comes_while_a_hard_link_changes_the_time(make, monkeypatch, change):
     run, set_time = touched_elsewhere(make, has_arrived=True), placing.set_time

@@ -418,6 +418,7 @@ class Applier:
         arrival.lines.append(growth.data)
         arrival.size_bytes += len(growth.data)
         placing.set_time(arrival.node, growth.mtime_ns)
-        self._mirror.set(growth.path, shown._replace(has_grown=True, found=shown.found._replace(
-            mtime_ns=os.lstat(arrival.node).st_mtime_ns)))
+        self._mirror.set(growth.path, shown._replace(
+            has_grown=shown.has_grown or bool(growth.data),
+            found=shown.found._replace(mtime_ns=os.lstat(arrival.node).st_mtime_ns)))
         return True

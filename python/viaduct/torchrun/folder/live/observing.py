@@ -199,7 +199,8 @@ class Look:
         # A rank may have appended just after its node's report.
         is_append = bool(flags & APPENDED) or old.is_appended
         self._growths[path] = Growth(path, old.entry.inode, offset, is_append, now.mtime_ns, data)
-        return old._replace(has_grown=True, is_appended=is_append,
+        # Without new bytes, the other sites still take the file for its entry, and so must this.
+        return old._replace(has_grown=old.has_grown or bool(data), is_appended=is_append,
                             fingerprint=tails.fingerprint(full, now.size_bytes))
 
     def _new(self, path: str, now: Entry, old: Shown, flags: int) -> Shown:
@@ -274,8 +275,9 @@ class Look:
         for path, (new, source) in self._puts.items():
             if new.entry.kind == GONE:
                 new = Shown(Entry(GONE, content=moved.get(path, "")))
-            elif new.found.inode in begun and not (source or new.has_grown or all(
-                    map(names.is_log, self._names[new.found.inode]))):
+            elif new.found.inode in begun and not (
+                    source or new.has_grown or path in self._growths
+                    or all(map(names.is_log, self._names[new.found.inode]))):
                 continue
             puts.append(self._put(path, new, source, union.tag(replica.site, clock[replica.site])))
         # The close will report only the name that the writer has used.
