@@ -181,6 +181,37 @@ def test_the_names_of_a_log_stay_deleted_after_an_append_of_nothing(make, data, 
     assert run.files() == {}
 
 
+def test_the_names_of_a_log_stay_deleted_after_a_rewrite_under_its_writer(make):
+    run = started(make)
+    run.write(0, "rows.jsonl", b"", "ab")
+    with run.open(0, "rows.jsonl", "ab") as file:
+        file.write(b"old\n")
+        run.barrier()
+        run.write(1, "rows.jsonl", b"new\n")
+        run.barrier()
+    run.barrier()
+    os.link(run.roots[1] / "rows.jsonl", run.roots[1] / "best.pt")
+    run.call([1], [0])
+    run.call([0], [])
+    for name in "rows.jsonl", "best.pt":
+        (run.roots[1] / name).unlink()
+    run.barrier()
+    run.barrier()
+    assert run.files() == {}
+
+
+def test_an_edit_in_the_middle_of_a_large_log_reaches_the_other_site(make):
+    run = started(make)
+    run.write(0, "rows.jsonl", b"line\n" * 200_000)
+    run.barrier()
+    with run.open(0, "rows.jsonl", "r+b") as file:
+        file.seek(500_000)
+        file.write(b"edit")
+        run.barrier()
+    run.barrier()
+    assert run.files() == {"rows.jsonl": b"line\n" * 100_000 + b"edit\n" + b"line\n" * 99_999}
+
+
 @pytest.mark.parametrize("change", ["mode", "bytes"])
 def test_a_change_is_sent_that_comes_while_a_hard_link_changes_the_time(make, monkeypatch, change):
     run, set_time = touched_elsewhere(make, has_arrived=True), placing.set_time

@@ -144,9 +144,12 @@ class Applier:
             file.truncate()     # in place, as on one disk, because the rank goes on writing
             self._mirror.set(path, wanted._replace(found=shown.found._replace(size_bytes=0),
                                                    fingerprint=disk.sha256_of([]), was_open=True))
-            return tails.extend(self._root, self._mirror, Growth(
+            is_written = tails.extend(self._root, self._mirror, Growth(
                 path, entry.inode, 0, False, entry.mtime_ns,
                 b"".join(self._catalog.read(entry.key))))
+            now = self._mirror.get(path)    # those lines were the entry's own
+            self._mirror.set(path, now._replace(has_grown=now.found.size_bytes > entry.size_bytes))
+            return is_written
         return False
 
     def _plan(self, paths: Iterable[str], sources: Mapping[str, Put]) -> dict[str, Shown]:

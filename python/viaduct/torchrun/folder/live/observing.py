@@ -182,6 +182,9 @@ class Look:
         more_bytes = now.size_bytes - old.found.size_bytes
         if self._is_unread(path):
             return old.entry.kind == LOG
+        if not (more_bytes or old.has_grown or flags & APPENDED
+                or now.size_bytes <= tails.SAMPLE_BYTES):
+            return False        # a write in its middle leaves the fingerprint as it was
         return bool(
             (flags & (APPENDED | OPEN) or old.was_open or (old.is_appended and more_bytes))
             and (old.may_grow or self._parts.supply.catalog.has(old.entry.key))
