@@ -200,6 +200,41 @@ def test_the_names_of_a_log_stay_deleted_after_a_rewrite_under_its_writer(make):
     assert run.files() == {}
 
 
+def test_lines_of_a_log_bring_back_no_link_whose_deletion_waits(make):
+    run = started(make)
+    run.write(0, "best.pt", b"old\n")
+    os.link(run.roots[0] / "best.pt", run.roots[0] / "rows.jsonl")
+    run.barrier()
+    run.world.bulk_flows.clear()
+    run.write(0, "large.pt", content(1, MIB))
+    (run.roots[0] / "best.pt").unlink()
+    run.call([0], [1], looks=False)
+    run.write(0, "rows.jsonl", b"new\n", "ab")
+    run.call([0], [1], looks=False)
+    run.call([1], [])
+    run.world.bulk_flows.set()
+    run.barrier()
+    run.barrier()
+    assert run.files() == {"large.pt": content(1, MIB), "rows.jsonl": b"old\nnew\n"}
+
+
+def test_lines_of_a_log_do_not_reach_a_link_that_is_being_replaced(make):
+    run = started(make)
+    run.write(0, "best.pt", b"old\n")
+    os.link(run.roots[0] / "best.pt", run.roots[0] / "rows.jsonl")
+    run.barrier()
+    (run.roots[0] / "best.pt").unlink()
+    with run.open(0, "best.pt", "wb") as file:
+        file.write(b"bet")
+        run.write(0, "rows.jsonl", b"new\n", "ab")
+        run.barrier()
+        run.barrier()
+        assert run.read(1, "best.pt") == b"old\n"
+        file.write(b"ter")
+    run.barrier()
+    assert run.files() == {"best.pt": b"better", "rows.jsonl": b"old\nnew\n"}
+
+
 def test_an_edit_in_the_middle_of_a_large_log_reaches_the_other_site(make):
     run = started(make)
     run.write(0, "rows.jsonl", b"line\n" * 200_000)

@@ -401,7 +401,7 @@ class Applier:
         path, shown = growth.path, self._mirror.get(growth.path)
         versions = self._ledger.claims.get(path, {})
         base = next((each for each in versions.values() if each.inode == growth.inode), ABSENT)
-        if path in self.deferred or path in self.pending.changes:
+        if path in self.deferred or self.pending.changes.keys() & {path, *self._mirror.links(path)}:
             self._growths += [growth] * (base is not ABSENT)
         elif versions and not (base.has_bytes and shown.entry.has_bytes and shown.tag in versions
                                and (growth.is_append or base.equals(shown.entry))

@@ -55,6 +55,10 @@ class Mirror:
         """Returns the paths of a file, or of a placeholder."""
         return self._names.get(inode, ())
 
+    def links(self, path: str) -> tuple[str, ...]:
+        """Returns all paths of the file that has this one."""
+        return self.names(self.get(path).found.inode)
+
     def showing(self, inode: int) -> tuple[str, ...]:
         """Returns the paths that show a version, given by the inode that all sites know."""
         return self._showing.get(inode, ())

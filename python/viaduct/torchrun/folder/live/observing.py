@@ -185,6 +185,9 @@ class Look:
         if not (more_bytes or old.has_grown or flags & APPENDED
                 or now.size_bytes <= tails.SAMPLE_BYTES):
             return False        # a write in its middle leaves the fingerprint as it was
+        if any(self.found[name].kind != GONE and not self._parts.roles.is_log(name)
+               for name in self._mirror.names(now.inode)):
+            return False        # other sites keep that name on this file until its new one is whole
         return bool(
             (flags & (APPENDED | OPEN) or old.was_open or (old.is_appended and more_bytes))
             and (old.may_grow or self._parts.supply.catalog.has(old.entry.key))

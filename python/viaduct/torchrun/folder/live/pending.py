@@ -62,6 +62,9 @@ class Pending:
         root = next((put.entry for put in batch.puts if put.path == ROOT),
                     self._mirror.get(ROOT).found)
         waiting = {put.path for put in batch.puts if self._waits(put)}
+        if any(name != growth.path and (name in waiting or name in self.changes)
+               for growth in batch.growths for name in self._mirror.links(growth.path)):
+            return False    # the lines would also reach a name that their file has lost
         return root.kind == DIR and not self._parts.needs_whole_files and not any(
             (self._moves_lines(put) and waiting & {put.path, put.source})
             or (put.path in waiting and self._meets_program(put)) for put in batch.puts)
