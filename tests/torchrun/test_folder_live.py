@@ -23,7 +23,7 @@ from viaduct.common.messages.mail import WorldLost
 from viaduct.errors import ViaductError
 from viaduct.torchrun.folder.contents import blocks, catalog, pacing, staging
 from viaduct.torchrun.folder.files import cached, disk, entries, ledger, placing, stored
-from viaduct.torchrun.folder.live import applying, board, keeper
+from viaduct.torchrun.folder.live import applying, board, keeper, replica
 
 MIB = 1 << 20
 SEED = int(os.environ.get("VIADUCT_TEST_SEED", 1))
@@ -233,6 +233,60 @@ def test_lines_of_a_log_do_not_reach_a_link_that_is_being_replaced(make):
         file.write(b"ter")
     run.barrier()
     assert run.files() == {"best.pt": b"better", "rows.jsonl": b"old\nnew\n"}
+
+
+def test_a_log_that_is_renamed_during_a_look_keeps_its_content(make, monkeypatch):
+    run, lend, data = started(make), staging.Stager.lend, b"line\n" * 100_000
+
+    def rename_and_lend(stager, path, *arguments, **options):
+        if path.name == "rows.jsonl":
+            path.rename(path.with_name("moved"))
+        return lend(stager, path, *arguments, **options)
+
+    monkeypatch.setattr(staging.Stager, "lend", rename_and_lend)
+    run.write(0, "rows.jsonl", data)
+    run.call([0], [])
+    run.call([0], [1])
+    assert run.read(1, "moved") == data
+    run.barrier()
+    assert run.files() == {"moved": data}
+
+
+def test_no_line_is_lost_while_a_former_name_of_a_log_is_written_anew(make):
+    run = started(make)
+    run.write(0, "data.h5", b"old\n")
+    os.link(run.roots[0] / "data.h5", run.roots[0] / "train.log")
+    run.barrier()
+    (run.roots[0] / "data.h5").unlink()
+    with run.open(0, "data.h5", "wb"), run.open(0, "train.log", "ab") as log:
+        log.write(b"start\n")
+        run.barrier()
+        run.barrier()
+        log.write(b"a\n")
+        run.write(1, "train.log", b"b\n", "ab")
+        run.barrier()
+    run.barrier()
+    for site in 0, 1:
+        assert sorted(run.read(site, "train.log").split()) == [b"a", b"b", b"old", b"start"]
+
+
+def test_a_site_that_holds_a_large_log_open_does_not_send_it_back(make, monkeypatch):
+    run, publish, senders = started(make), replica.Replica.publish, []
+    run.write(0, "train.log", b"old\n")
+    run.barrier()
+
+    def note_and_publish(own, batch, lent):
+        senders.extend(batch.site for put in batch.puts if put.path == "train.log")
+        publish(own, batch, lent)
+
+    monkeypatch.setattr(replica.Replica, "publish", note_and_publish)
+    with run.open(1, "train.log", "r+b"):
+        run.barrier()
+        run.write(0, "train.log", b"line\n" * 60_000)
+        run.barrier()
+        wait_for(lambda: run.barrier() or run.size(1, "train.log") == 300_000)
+        run.barrier()
+    assert senders == [0]
 
 
 def test_an_edit_in_the_middle_of_a_large_log_reaches_the_other_site(make):

@@ -182,10 +182,11 @@ class Look:
         more_bytes = now.size_bytes - old.found.size_bytes
         if self._is_unread(path):
             return old.entry.kind == LOG
-        if not (more_bytes or old.has_grown or flags & APPENDED
+        if not (more_bytes or old.has_grown or now.stamp == old.found.stamp or flags & APPENDED
                 or now.size_bytes <= tails.SAMPLE_BYTES):
             return False        # a write in its middle leaves the fingerprint as it was
         if any(self.found[name].kind != GONE and not self._parts.roles.is_log(name)
+               and self._mirror.get(name).entry.inode == old.entry.inode    # inodes come again
                for name in self._mirror.names(now.inode)):
             return False        # other sites keep that name on this file until its new one is whole
         return bool(
@@ -223,6 +224,9 @@ class Look:
         disk.await_tick([now])
         entry = self._parts.supply.stager.lend(full, now, is_announced=True)
         self._lent.append((entry.inode, now.inode))
+        # Under its next name, nothing could tell this log from another file with its inode.
+        if now.kind == LOG and disk.look(self._root, path).inode != now.inode:
+            raise disk.Changed(path)
         return Shown(entry, fingerprint=tails.fingerprint_of(full, path, entry),
                      may_grow=now.kind == LOG)
 
