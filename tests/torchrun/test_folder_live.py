@@ -252,6 +252,31 @@ def test_a_log_that_is_renamed_during_a_look_keeps_its_content(make, monkeypatch
     assert run.files() == {"moved": data}
 
 
+@pytest.mark.parametrize("is_early", [False, True])
+def test_a_call_carries_a_log_that_is_replaced_during_its_look(make, monkeypatch, is_early):
+    run, lend = started(make), staging.Stager.lend
+    run.write(0, "rows.jsonl", b"old\n")
+    run.barrier()
+    for version in "first", "second":
+        (run.folder / version).write_text(f"{version}\n" * 100_000)
+
+    def replace(path):
+        with contextlib.suppress(FileNotFoundError):
+            (run.folder / "second").replace(path)
+
+    def lend_and_replace(stager, path, *arguments, **options):
+        if is_early:
+            replace(path)
+        entry = lend(stager, path, *arguments, **options)
+        replace(path)
+        return entry
+
+    monkeypatch.setattr(staging.Stager, "lend", lend_and_replace)
+    (run.folder / "first").replace(run.roots[0] / "rows.jsonl")
+    run.call([0], [1])
+    assert run.read(1, "rows.jsonl") == b"second\n" * 100_000
+
+
 def test_no_line_is_lost_while_a_former_name_of_a_log_is_written_anew(make):
     run = started(make)
     run.write(0, "data.h5", b"old\n")

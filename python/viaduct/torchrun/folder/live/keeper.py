@@ -192,10 +192,13 @@ class Keeper:
     def _look(self, step: int = 0, asked: Collection[str] = (),
               scanned: Listing | None = None) -> None:
         """Publishes what the nodes have changed. asked: paths that are about to be replaced."""
-        if self._is_frozen:
-            return
+        for _ in range(RETRIES):
+            if self._is_frozen or self._look_once(step, asked, scanned or {}):
+                return
+
+    def _look_once(self, step: int, asked: Collection[str], scanned: Listing) -> bool:
+        """Returns False if it has passed over a file that was changing."""
         self._looks += 1
-        scanned = scanned or {}
         if lost := self._replica.take_lost():   # a file that still shows one gets a new version
             asked = [*asked, *(path for path, shown in self._mirror.paths.items()
                                if shown.entry.key in lost)]
@@ -220,6 +223,7 @@ class Keeper:
             self._notice("folder_unwatched", (
                 "each step must read all names in checkpoint.folder, because the kernel grants no "
                 "more watches. Raise fs.inotify.max_user_watches and max_user_instances"))
+        return look.is_complete
 
     def _note_logs(self, moment: int, opened: Listing) -> None:
         """Notes changed logs in the timeline. opened: files that may be ahead of other sites."""

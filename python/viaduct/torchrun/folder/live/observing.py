@@ -8,7 +8,6 @@ through open descriptors. One rank may rotate a log while others append to it.
 """
 from __future__ import annotations
 
-import contextlib
 import time
 from collections.abc import Collection
 
@@ -35,6 +34,7 @@ class Look:
         self._root, self._mirror = parts.journal.root, parts.mirror
         self._is_alone = len(set(parts.journal.start.disks)) == 1
         self.found: Listing = {}
+        self.is_complete = True     # no file has changed while it was read
         self._names: dict[int, list[str]] = {}      # by inode
         self._next = [*parts.postponed, *hints]
         self._puts: dict[str, tuple[Shown, str]] = {}       # with the source
@@ -49,8 +49,10 @@ class Look:
             self._see(self._next.pop())
         for path, now in self.found.items():
             if now.kind in (FILE, SOCKET):
-                with contextlib.suppress(disk.Changed):     # a further hint is on its way
+                try:
                     self._file(path, now)
+                except disk.Changed:    # a further hint is on its way
+                    self.is_complete = False
             elif now.stamp != (shown := self._mirror.get(path)).found.stamp:
                 self._puts[path] = Shown(now._replace(inode=0), now), ""
             elif now.kind != GONE:
