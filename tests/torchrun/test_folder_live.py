@@ -200,6 +200,25 @@ def test_the_names_of_a_log_stay_deleted_after_a_rewrite_under_its_writer(make):
     assert run.files() == {}
 
 
+@pytest.mark.parametrize("kept", [["rows.jsonl", "a.jsonl"], ["a.jsonl", "b.jsonl"], ["a.jsonl"],
+                                  ["b.jsonl"]], ids=" ".join)
+def test_each_link_of_a_log_gets_the_lines_that_were_waiting(make, kept):
+    run = started(make)
+    run.world.bulk_flows.clear()
+    run.write(0, "save/large.pt", content(1, MIB))
+    run.write(0, "save/rows.jsonl", b"line\n", "ab")
+    run.call([0], [1], looks=False)
+    save = run.roots[0] / "save"
+    for name in "a.jsonl", "b.jsonl":
+        os.link(save / "rows.jsonl", save / name)
+        run.call([0], [1], looks=False)
+    for name in sorted({"rows.jsonl", "a.jsonl", "b.jsonl"} - set(kept)):
+        (save / name).unlink()
+    run.call([0], [1], looks=False)
+    run.call([0], [1])
+    assert [run.read(1, f"save/{name}") for name in kept] == [b"line\n"] * len(kept)
+
+
 def test_lines_of_a_log_bring_back_no_link_whose_deletion_waits(make):
     run = started(make)
     run.write(0, "best.pt", b"old\n")

@@ -38,7 +38,7 @@ class Applier:
         self._aside = placing.Aside(self._root)     # gets the versions that have lost a dispute
 
     def apply(self, batch: Batch) -> None:
-        if not (may_hold := self.pending.may_hold(batch)):
+        if not (may_hold := self.pending.may_hold(batch, {each.path for each in self._growths})):
             self.show_pending(is_forced=True)
         sources = {put.path: put for put in batch.puts if self._has_source(put)}
         self._parts.replica.apply(batch)

@@ -54,13 +54,16 @@ class Pending:
                    and any(self._catalog.item(key).needs)
                    for key in (each.entry.key for each in self._parts.arrivals.needed()))
 
-    def may_hold(self, batch: Batch) -> bool:
-        """Returns whether a batch may wait.
+    def may_hold(self, batch: Batch, growing: Collection[str]) -> bool:
+        """Returns whether a batch may wait. growing: the logs whose new lines are waiting.
 
         The folder itself never waits, because the library reports looks only into one that exists.
         """
         root = next((put.entry for put in batch.puts if put.path == ROOT),
                     self._mirror.get(ROOT).found)
+        changed, sources = {put.path for put in batch.puts}, [put.source for put in batch.puts]
+        if any(sources.count(path) + (path not in changed) > 1 for path in growing):
+            return False    # waiting lines follow a rename, but would miss a further name
         waiting = {put.path for put in batch.puts if self._waits(put)}
         if any(name != growth.path and (name in waiting or name in self.changes)
                for growth in batch.growths for name in self._mirror.links(growth.path)):
