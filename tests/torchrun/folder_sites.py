@@ -8,6 +8,7 @@ import stat
 import struct
 import tempfile
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import harness
@@ -200,6 +201,9 @@ class Run:
             with open(f"{self.nodes[rank]}/appends", "r+b") as table:
                 table.seek(8 * (inode % board.APPEND_SLOTS))
                 table.write(struct.pack("Q", inode * ("a" in mode)))
+                if "a" not in mode:
+                    table.seek(8 * (2 * board.APPEND_SLOTS + inode % board.EDIT_SLOTS))
+                    table.write(struct.pack("Q", time.monotonic_ns()))
         return file
 
     def size(self, site, path):

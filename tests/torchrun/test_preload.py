@@ -14,6 +14,7 @@ from loop import forks
 from torchrun.preload_site import CONTENT, MTIME_S, SLOTS, Site
 
 from viaduct.torchrun.entry import preload
+from viaduct.torchrun.folder.live import board
 
 STAT_VERSION = int(platform.machine() == "x86_64")
 
@@ -308,6 +309,19 @@ def test_the_table_tells_whether_the_last_writer_appends(site):
         os.pwrite(table, b"neighbor", offset)
         open("out/log", "w")
         assert os.pread(table, 8, offset) == b"neighbor"
+        """)
+
+
+def test_the_table_tells_of_each_writer_that_does_not_append(site):
+    (site.home / "appends").write_bytes(bytes(16 * SLOTS + 8 * board.EDIT_SLOTS))
+    site.python(f"""
+        table = os.open(os.environ["VIADUCT_FOLDER"] + "/appends", os.O_RDWR)
+        inode = os.fstat(os.open("out/log", os.O_CREAT)).st_ino
+        offset = 16 * {SLOTS} + inode % {board.EDIT_SLOTS} * 8
+        for mode in "a", "r", "w", "a+", "r+", "r+":
+            before = os.pread(table, 8, offset)
+            open("out/log", mode)
+            assert (os.pread(table, 8, offset) != before) == (mode in ("w", "r+")), mode
         """)
 
 

@@ -3,15 +3,18 @@
  *
  * Word `INODE % 65536` of `appends` holds the inode if its last open for writing had `O_APPEND`.
  * The word 65,536 places later holds `INODE / 65536` in its upper half, and the way in its lower
- * half. */
+ * half. Word `131072 + INODE % 4096` holds the time of the last open for writing without
+ * `O_APPEND`. Files may share that word, since a new value only makes the keeper read a log. */
 #include "worker/preload/ways.h"
 #include "worker/preload/preload.h"
 
 #include <stdarg.h>
 #include <sys/file.h>
 #include <sys/resource.h>
+#include <time.h>
 
 #define SLOTS 65536
+#define EDIT_SLOTS 4096
 #define FLAG_BITS 3
 enum { UPDATED = 1, CREATED = 2 };
 
@@ -80,6 +83,10 @@ void note_way(int fd, const struct stat *file, int flags)
         hold(fd, file->st_ino, way |= CREATED);
     if (file->st_size && !(flags & O_APPEND))
         way |= UPDATED;
+    struct timespec now;
+    if (!(flags & O_APPEND) && clock_gettime(CLOCK_MONOTONIC, &now) == 0)
+        put_word(table, 2 * SLOTS + file->st_ino % EDIT_SLOTS,
+                 (uint64_t)now.tv_sec * 1000000000 + (uint64_t)now.tv_nsec, 0, 0);
     put_word(table, file->st_ino % SLOTS, flags & O_APPEND ? file->st_ino : 0, file->st_ino, 0);
     put_way(table, file->st_ino, way);
     close(table);

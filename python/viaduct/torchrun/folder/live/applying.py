@@ -12,6 +12,7 @@ import contextlib
 import os
 import shutil
 import stat
+import zlib
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
@@ -423,5 +424,6 @@ class Applier:
         placing.set_time(arrival.node, growth.mtime_ns)
         self._mirror.set(growth.path, shown._replace(
             has_grown=shown.has_grown or bool(growth.data),
+            lines_crc=zlib.crc32(growth.data, shown.lines_crc),
             found=shown.found._replace(mtime_ns=os.lstat(arrival.node).st_mtime_ns)))
         return True

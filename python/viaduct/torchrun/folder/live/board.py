@@ -18,7 +18,7 @@ PATHS = "VIADUCT_FOLDER_PATHS"
 BELOW_RANK = "VIADUCT_FOLDER_BELOW_RANK"    # tells the tools of a rank from its launchers
 SOCKET, WORDS, APPENDS = "socket", "words", "appends"
 CACHED = "cached"       # exists only if the program's folder lies on a file system like NFS
-APPEND_SLOTS, SITES_MAX = 1 << 16, 16
+APPEND_SLOTS, EDIT_SLOTS, SITES_MAX = 1 << 16, 1 << 12, 16
 (HAS_DOUBTS,        # a file is doubtful; the preloaded library reads this word
  HOLDS_NAMES,       # changes of other sites wait for their contents; the library reads this too
  IS_DIRTY,          # the node has seen a change that the other words do not include

@@ -15,6 +15,7 @@ class Shown(NamedTuple):
     known: tuple[int, ...] = ()     # the versions that a change of this file replaces
     fingerprint: str = ""       # of a text; see tails.py
     has_grown: bool = False     # it has more lines than its entry
+    lines_crc: int = 0      # the CRC-32 of those further lines
     is_appended: bool = False   # its last lines were written with O_APPEND
     may_grow: bool = True       # further lines do not spoil the content of its entry
     is_young: bool = False      # a further write may have got the same time

@@ -21,7 +21,7 @@ from ... import channel
 from ..exchange.wires import WAIT_S, Wires
 from ..files import cached, disk
 from . import board
-from .changes import APPENDED, WAY_BIT, WRITTEN, Changes
+from .changes import APPENDED, EDITED, WAY_BIT, WRITTEN, Changes
 
 TO_NODE, TO_KEEPER = b"folder-node", b"folder-keeper"
 REST_S = 0.005      # so that the writes of a large file cost few wake-ups
@@ -43,11 +43,13 @@ class Node:
             os.mkdir(folder)
             Path(folder, board.WORDS).write_bytes(bytes(board.WORDS_BYTES))
             # Not sparse: on a full disk, the preloaded library would lose its notes in silence.
-            Path(folder, board.APPENDS).write_bytes(bytes(16 * board.APPEND_SLOTS))
+            Path(folder, board.APPENDS).write_bytes(
+                bytes(16 * board.APPEND_SLOTS + 8 * board.EDIT_SLOTS))
             if cached.is_cached(root):
                 Path(folder, board.CACHED).touch()
         self.words = board.map_words(folder)
         self._appends = open(Path(folder, board.APPENDS), "rb", buffering=0)
+        self._edits_ns: dict[int, int] = {}     # as last reported, by the inode of an appended file
         self._lock, self._changes = threading.RLock(), Changes(root)
         self._is_unanswered = False     # the keeper has hints of this node, and works on them
         self._tickets, self._answered = itertools.count(), threading.Condition()
@@ -95,10 +97,16 @@ class Node:
         """Returns the hints that tell how the last writer of the file has opened it."""
         inode = disk.look(self._root, path).inode
         above, slot = divmod(inode, board.APPEND_SLOTS)
-        appended, way = (int.from_bytes(os.pread(self._appends.fileno(), 8, 8 * at), sys.byteorder)
-                         for at in (slot, slot + board.APPEND_SLOTS))
-        is_own = inode and way >> 32 == above % (1 << 32)
-        return APPENDED * (0 < inode == appended) | (way % (1 << 32) << WAY_BIT if is_own else 0)
+        way = self._word(board.APPEND_SLOTS + slot)
+        flags = way % (1 << 32) << WAY_BIT if inode and way >> 32 == above % (1 << 32) else 0
+        if 0 < inode == self._word(slot):
+            edit_ns = self._word(2 * board.APPEND_SLOTS + inode % board.EDIT_SLOTS)
+            flags |= APPENDED | EDITED * (edit_ns != self._edits_ns.get(inode, 0))
+            self._edits_ns[inode] = edit_ns
+        return flags
+
+    def _word(self, index: int) -> int:
+        return int.from_bytes(os.pread(self._appends.fileno(), 8, 8 * index), sys.byteorder)
 
     def _report(self, keeper: int, folders: list[str], asked: list[str]) -> None:
         with self._lock:

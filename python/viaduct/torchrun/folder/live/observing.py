@@ -9,6 +9,7 @@ through open descriptors. One rank may rotate a log while others append to it.
 from __future__ import annotations
 
 import time
+import zlib
 from collections.abc import Collection
 
 from ..contents.catalog import READER
@@ -16,7 +17,7 @@ from ..files import disk, entries, names, union
 from ..files.entries import ABSENT, DIR, FILE, GONE, LOG, ROOT, SOCKET, Entry, Listing
 from ..files.ledger import Batch, Growth, Put
 from . import tails, ways
-from .changes import APPENDED, CLOSED, FOLDER, HELD, OPEN, RENAMED, WAY_BIT, WRITTEN, Hints
+from .changes import APPENDED, CLOSED, EDITED, FOLDER, HELD, OPEN, RENAMED, WAY_BIT, WRITTEN, Hints
 from .mirror import NOTHING, Shown
 from .parts import LINES_BYTES, SMALL_BYTES, SMALL_FILES_BYTES, Parts
 
@@ -105,9 +106,10 @@ class Look:
             return
         if now.kind == FILE and source and self._parts.supply.catalog.is_lost(old.entry.key):
             old = NOTHING
-        # State needs all its bytes in its entry, and so do the other names of its file.
+        # Only logs may have more bytes than their entry, and a file's names share that entry.
         needs_entry = now.inode in self._fresh or (old.has_grown and not all(
-            map(self._parts.roles.is_log, self._names[now.inode])))
+            map(self._parts.roles.is_log, self._names[now.inode]))) or (
+            kind == LOG and self._is_edited(path, now, old, flags))
         if not needs_entry and self._is_same(path, now, old, flags):
             new, is_touched = old, now.mtime_ns != old.found.mtime_ns
         elif kind == LOG and not needs_entry and self._has_grown(path, now, old, flags):
@@ -173,6 +175,22 @@ class Look:
                 return False
         return not supply.catalog.is_lost(key) and disk.begins_with(self._root / path, item.pieces)
 
+    def _is_edited(self, path: str, now: Entry, old: Shown, flags: int) -> bool:
+        """Returns whether known bytes of a large log have changed, which a fingerprint may miss.
+
+        That takes a read of the whole file. So it waits for the close of a writer that does not
+        append.
+        """
+        full, entry, known_bytes = self._root / path, old.entry, old.found.size_bytes
+        has_ended = not flags & OPEN and (
+            old.is_at_offset or (now.stamp != old.found.stamp and not flags & APPENDED))
+        if self._is_alone or known_bytes <= tails.SAMPLE_BYTES or now.kind == SOCKET or not (
+                has_ended or flags & EDITED):
+            return False
+        has_entry = (tails.fingerprint(full, entry.size_bytes) == entry.content
+                     if tails.of_content(entry) else self._has_content(path, old))
+        return not has_entry or tails.crc_of(full, entry.size_bytes, known_bytes) != old.lines_crc
+
     def _fits(self, size_bytes: int) -> bool:
         return self._is_alone or self._lines_bytes + size_bytes <= LINES_BYTES
 
@@ -210,6 +228,7 @@ class Look:
         self._growths[path] = Growth(path, old.entry.inode, offset, is_append, now.mtime_ns, data)
         # Without new bytes, the other sites still take the file for its entry, and so must this.
         return old._replace(has_grown=old.has_grown or bool(data), is_appended=is_append,
+                            lines_crc=zlib.crc32(data, old.lines_crc),
                             fingerprint=tails.fingerprint(full, now.size_bytes))
 
     def _new(self, path: str, now: Entry, old: Shown, flags: int) -> Shown:
@@ -226,7 +245,7 @@ class Look:
         disk.await_tick([now])
         entry = self._parts.supply.stager.lend(full, now, is_announced=True)
         self._lent.append((entry.inode, now.inode))
-        # Under its next name, nothing could tell this log from another file with its inode.
+        # A log that was renamed meanwhile waits for the next look, which finds its new name.
         if now.kind == LOG and disk.look(self._root, path).inode != now.inode:
             raise disk.Changed(path)
         return Shown(entry, fingerprint=tails.fingerprint_of(full, path, entry),

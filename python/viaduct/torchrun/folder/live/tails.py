@@ -3,6 +3,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import zlib
 from pathlib import Path
 
 from ..files import cached, disk, names, placing
@@ -10,7 +11,7 @@ from ..files.entries import FILE, LOG, Entry
 from ..files.ledger import Growth
 from .mirror import Mirror
 
-SAMPLE_BYTES, TEXT_BYTES = 1 << 18, 4096
+SAMPLE_BYTES, TEXT_BYTES, CRC_BYTES = 1 << 18, 4096, 1 << 22
 
 
 @cached.access()
@@ -31,6 +32,13 @@ def fingerprint(path: Path, size_bytes: int) -> str:
     head_bytes = min(size_bytes, SAMPLE_BYTES // 2)
     tail_at = max(head_bytes, size_bytes - SAMPLE_BYTES // 2)
     return disk.sha256_of([read(path, 0, head_bytes), read(path, tail_at, size_bytes - tail_at)])
+
+
+def crc_of(path: Path, begin: int, end: int, crc: int = 0) -> int:
+    """Continues a CRC-32 with these bytes of a file."""
+    for offset in range(begin, end, CRC_BYTES):
+        crc = zlib.crc32(read(path, offset, min(CRC_BYTES, end - offset)), crc)
+    return crc
 
 
 def of_content(entry: Entry) -> str:
@@ -91,7 +99,9 @@ def _extend(root: Path, mirror: Mirror, growth: Growth) -> bool:
         placing.set_time(path, growth.mtime_ns)
         found = disk.entry_of(FILE, os.fstat(fd))._replace(size_bytes=known_bytes,
                                                            mode=shown.found.mode)
+    begin = max(shown.found.size_bytes, shown.entry.size_bytes)
     mirror.set(growth.path, shown._replace(
         found=found, has_grown=True, is_appended=growth.is_append,
+        lines_crc=crc_of(path, begin, known_bytes, shown.lines_crc),
         fingerprint=fingerprint(path, known_bytes)))
     return True
