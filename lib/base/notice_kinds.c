@@ -45,7 +45,8 @@ static const struct notice_kind restarts[] = {
     {"file_in_doubt", NOTICE_STOPS,
      "The program is about to read a file that may not belong to its save."},
     {"folder_conflict", NOTICE_STOPS,
-     "Two sites have changed one file under a lock, or while the other held it open."},
+     "Two sites have changed one file under a lock, with a hard link, or while the other held it "
+     "open."},
     {"no_save_on_request", NOTICE_INFORMS, "Viaduct cannot ask this program for a save."},
     {"save_not_counted", NOTICE_INFORMS, "The save at a stop or a drain may be incomplete."},
     {"save_in_background", NOTICE_INFORMS,

@@ -314,6 +314,45 @@ def test_no_line_is_lost_while_a_former_name_of_a_log_is_written_anew(make):
         assert sorted(run.read(site, "train.log").split()) == [b"a", b"b", b"old", b"start"]
 
 
+@pytest.mark.parametrize("link", ["all.log", "best.pt", "deleted at site 0"])
+@pytest.mark.parametrize("take_turns", [False, True])
+def test_sites_that_append_to_a_linked_log_take_turns_or_get_a_stop(make, link, take_turns):
+    run = started(make)
+    run.write(0, "rows.jsonl", b"old\n")
+    os.link(run.roots[0] / "rows.jsonl", run.roots[0] / link)
+    run.barrier()
+    (run.roots[0] / "deleted at site 0").unlink(missing_ok=True)
+    for site in 0, 1:
+        run.write(site, "rows.jsonl", b"%d\n" % site * (site + 1), "ab")
+        if take_turns:
+            run.barrier()
+    with contextlib.suppress(WorldLost):
+        run.barrier()
+    if take_turns:
+        assert run.files()["rows.jsonl"] == b"old\n0\n1\n1\n"
+        assert not run.link.notices and not run.link.failures
+    elif link == "best.pt":     # a save that both sites have changed
+        assert "have different files best.pt" in str(wait_for(lambda: run.link.failures))
+    else:
+        assert "has a hard link" in run.link.notices["folder_conflict"]
+
+
+def test_a_link_keeps_its_lines_if_another_site_replaces_the_open_log(make):
+    run = started(make)
+    run.write(0, "train.log", b"old\n", "ab")
+    with run.open(0, "train.log", "ab"):
+        run.barrier()
+        os.link(run.roots[1] / "train.log", run.roots[1] / "kept.log")
+        run.barrier()
+        (run.roots[1] / "train.log").unlink()
+        run.write(1, "train.log", b"new\n")
+        run.barrier()
+        run.barrier()
+    run.barrier()
+    run.barrier()
+    assert run.files() == {"kept.log": b"old\n", "train.log": b"new\n"}
+
+
 def test_a_site_that_holds_a_large_log_open_does_not_send_it_back(make, monkeypatch):
     run, publish, senders = started(make), replica.Replica.publish, []
     run.write(0, "train.log", b"old\n")
@@ -343,6 +382,56 @@ def test_an_edit_in_the_middle_of_a_large_log_reaches_the_other_site(make):
         run.barrier()
     run.barrier()
     assert run.files() == {"rows.jsonl": b"line\n" * 100_000 + b"edit\n" + b"line\n" * 99_999}
+
+
+def large_log(make, origin):
+    """Returns a run in which both sites have 200,000 lines in rows.jsonl."""
+    run, half = started(make), b"line\n" * 100_000
+    if origin == "whole":
+        run.write(0, "rows.jsonl", half * 2)
+    else:
+        run.world.bulk_flows.clear()
+        run.write(1, "rows.jsonl", half, "ab" if origin == "lines" else "wb")
+        run.barrier()
+        run.write(1, "rows.jsonl", half, "ab")
+    run.barrier()
+    run.world.bulk_flows.set()
+    assert run.files() == {"rows.jsonl": half * 2}
+    run.barrier()
+    return run
+
+
+@pytest.mark.parametrize("origin", ["whole", "lines", "both"])
+@pytest.mark.parametrize("offset", [300_000, 700_000])
+@pytest.mark.parametrize("way", ["open", "closed", "rewritten", "then appended"])
+def test_an_edit_of_a_large_log_that_also_grows_reaches_the_other_site(make, origin, offset, way):
+    run, data = large_log(make, origin), bytearray(b"line\n" * 200_000 + b"more\n")
+    data[offset:offset + 4] = b"edit"
+    with run.open(0, "rows.jsonl", "wb" if way == "rewritten" else "r+b") as file:
+        file.write(data[:-5] if way == "then appended" else data)
+        if way == "open":
+            run.barrier()
+    if way == "then appended":
+        run.write(0, "rows.jsonl", data[-5:], "ab")
+    run.barrier()
+    assert run.files() == {"rows.jsonl": data}
+    assert not run.link.notices
+
+
+@pytest.mark.parametrize("origin", ["whole", "lines", "both"])
+def test_a_large_log_without_an_edit_goes_on_as_lines(make, monkeypatch, origin):
+    run, publish, puts = large_log(make, origin), replica.Replica.publish, []
+    monkeypatch.setattr(replica.Replica, "publish", lambda own, batch, lent: (
+        puts.extend(batch.puts), publish(own, batch, lent)))
+    for site in 0, 1, 0:
+        with run.open(site, "rows.jsonl", "r+b") as file:
+            file.seek(0, os.SEEK_END)
+            file.write(b"more\n")
+            run.barrier()
+        run.write(site, "rows.jsonl", b"more\n", "ab")
+        run.barrier()
+    assert run.files() == {"rows.jsonl": b"line\n" * 200_000 + b"more\n" * 6}
+    assert not puts
 
 
 @pytest.mark.parametrize("change", ["mode", "bytes"])

@@ -96,7 +96,8 @@ class Applier:
         if (wanted is NOTHING or has_moved) and now.has_bytes and self._parts.roles.is_log(path):
             return now.inode != shown.found.inode
         return now.stamp != shown.found.stamp or (
-            wanted is not NOTHING and not is_renamed and path in self._parts.opened)
+            wanted is not NOTHING and not is_renamed and path in self._parts.opened
+            and not self._parts.is_linked_log(path))   # its writers go on under its other name
 
     def _meets_holder(self, path: str, shown: Shown, wanted: Shown) -> bool:
         """Deals with a change in place of a file that is open here. True: it is made."""

@@ -20,6 +20,8 @@ DIFFERS = ("ranks at several sites write {path} in checkpoint.folder, and it doe
 READ = ("the program reads {path} in checkpoint.folder, but ranks at several sites have written "
         "different versions of it. Each version is at its site, in that folder or in the set-aside "
         "folder. Let one rank write that file, or put the rank into its name")
+LINKED = ("ranks at several sites write {path} in checkpoint.folder, but their lines cannot be "
+          "joined, because that file has a hard link. Use a symbolic link or a copy instead")
 
 
 class Disputes:
@@ -60,6 +62,8 @@ class Disputes:
         parts, step = self._parts, self._parts.journal.start.step
         conflicts, parts.conflicts = parts.conflicts, {}
         paths, parts.differing = parts.differing, set()
+        # A log with several names travels whole, so one site's version would replace the other's.
+        conflicts = dict.fromkeys(filter(parts.is_linked_log, paths), LINKED) | conflicts
         if conflicts and STOP not in self._told:
             self._told.add(STOP)
             self._link.notice(STOP, step, conflicts[min(conflicts)].format(path=min(conflicts)))
