@@ -23,7 +23,7 @@ from viaduct.common.messages.mail import WorldLost
 from viaduct.errors import ViaductError
 from viaduct.torchrun.folder.contents import blocks, catalog, pacing, staging
 from viaduct.torchrun.folder.files import cached, disk, entries, ledger, placing, stored
-from viaduct.torchrun.folder.live import applying, board, keeper, replica
+from viaduct.torchrun.folder.live import applying, board, keeper, replica, tails
 
 MIB = 1 << 20
 SEED = int(os.environ.get("VIADUCT_TEST_SEED", 1))
@@ -334,23 +334,55 @@ def test_sites_that_append_to_a_linked_log_take_turns_or_get_a_stop(make, link, 
     elif link == "best.pt":     # a save that both sites have changed
         assert "have different files best.pt" in str(wait_for(lambda: run.link.failures))
     else:
-        assert "has a hard link" in run.link.notices["folder_conflict"]
+        assert "a hard link of it" in run.link.notices["folder_conflict"]
 
 
-def test_a_link_keeps_its_lines_if_another_site_replaces_the_open_log(make):
+@pytest.mark.parametrize("size_bytes", [4, MIB])
+def test_a_log_with_one_writer_gets_no_stop_when_another_site_links_it(make, size_bytes):
     run = started(make)
-    run.write(0, "train.log", b"old\n", "ab")
-    with run.open(0, "train.log", "ab"):
-        run.barrier()
-        os.link(run.roots[1] / "train.log", run.roots[1] / "kept.log")
-        run.barrier()
-        (run.roots[1] / "train.log").unlink()
-        run.write(1, "train.log", b"new\n")
-        run.barrier()
-        run.barrier()
+    run.world.bulk_flows.clear()
+    run.write(1, "train.log", data := b"old\n" * (size_bytes // 4))
     run.barrier()
+    os.link(run.roots[0] / "train.log", run.roots[0] / "kept.log")
+    for _ in range(3):
+        run.write(1, "train.log", b"new\n", "ab")
+        run.barrier()
+    run.world.bulk_flows.set()
+    assert run.files() == dict.fromkeys(["train.log", "kept.log"], data + b"new\n" * 3)
+    assert not run.link.notices
+
+
+@pytest.mark.parametrize("link", ["kept.jsonl", "z.jsonl"])
+def test_sites_that_keep_a_linked_log_open_may_take_turns(make, link):
+    run = started(make)
+    run.write(0, "rows.jsonl", b"", "ab")
+    os.link(run.roots[0] / "rows.jsonl", run.roots[0] / link)
     run.barrier()
-    assert run.files() == {"kept.log": b"old\n", "train.log": b"new\n"}
+    with run.open(0, "rows.jsonl", "ab") as one, run.open(1, "rows.jsonl", "ab") as other:
+        run.barrier()
+        for number, log in enumerate([one, other] * 2):
+            log.write(b"%d\n" % number)
+            run.barrier()
+    assert run.files() == dict.fromkeys(["rows.jsonl", link], b"0\n1\n2\n3\n")
+    assert not run.link.notices
+
+
+@pytest.mark.parametrize("files", [{}, {"rows.jsonl": b"new\n"}], ids=len)
+def test_the_writer_of_a_log_goes_on_in_its_link_if_another_site_takes_its_name(make, files):
+    run = started(make)
+    run.write(0, "rows.jsonl", b"old\n", "ab")
+    with run.open(0, "rows.jsonl", "ab") as log:
+        run.barrier()
+        os.link(run.roots[1] / "rows.jsonl", run.roots[1] / "kept.jsonl")
+        run.barrier()
+        (run.roots[1] / "rows.jsonl").unlink()
+        for name, data in files.items():
+            run.write(1, name, data)
+        run.barrier()
+        log.write(b"more\n")
+        run.barrier()
+        assert run.files() == {"kept.jsonl": b"old\nmore\n", **files}
+    assert not run.link.notices
 
 
 def test_a_site_that_holds_a_large_log_open_does_not_send_it_back(make, monkeypatch):
@@ -418,6 +450,25 @@ def test_an_edit_of_a_large_log_that_also_grows_reaches_the_other_site(make, ori
     assert not run.link.notices
 
 
+@pytest.mark.parametrize("other", ["keeps it open", "opens it later"])
+@pytest.mark.parametrize("calls", [0, 1])
+def test_an_edit_of_a_large_log_is_sent_although_another_process_appends(make, other, calls):
+    run = large_log(make, "lines")
+    with contextlib.ExitStack() as files:
+        if other == "keeps it open":
+            files.enter_context(run.open(0, "rows.jsonl", "ab")).write(b"more\n")
+            run.barrier()
+        with run.open(0, "rows.jsonl", "r+b") as file:
+            if other == "opens it later":
+                run.write(0, "rows.jsonl", b"more\n", "ab")
+            for _ in range(calls):
+                run.barrier()
+            os.pwrite(file.fileno(), b"edit", 500_000)
+        run.barrier()
+        assert run.files() == {
+            "rows.jsonl": b"line\n" * 100_000 + b"edit\n" + b"line\n" * 99_999 + b"more\n"}
+
+
 @pytest.mark.parametrize("origin", ["whole", "lines", "both"])
 def test_a_large_log_without_an_edit_goes_on_as_lines(make, monkeypatch, origin):
     run, publish, puts = large_log(make, origin), replica.Replica.publish, []
@@ -432,6 +483,19 @@ def test_a_large_log_without_an_edit_goes_on_as_lines(make, monkeypatch, origin)
         run.barrier()
     assert run.files() == {"rows.jsonl": b"line\n" * 200_000 + b"more\n" * 6}
     assert not puts
+
+
+@pytest.mark.parametrize("mode", ["ab", "r+b"])
+def test_the_lines_of_a_large_log_cost_no_read_of_its_older_ones(make, monkeypatch, mode):
+    run, crc_of, sizes = large_log(make, "lines"), tails.crc_of, []
+    with run.open(0, "rows.jsonl", mode), run.open(1, "rows.jsonl", "ab") as log:
+        for number in range(5):
+            log.write(b"more\n")
+            run.barrier()
+            if number == 1:
+                monkeypatch.setattr(tails, "crc_of", lambda path, begin, end, crc=0: (
+                    sizes.append(end - begin) or crc_of(path, begin, end, crc)))
+        assert sizes == [5] * 3
 
 
 @pytest.mark.parametrize("change", ["mode", "bytes"])

@@ -97,7 +97,7 @@ class Applier:
             return now.inode != shown.found.inode
         return now.stamp != shown.found.stamp or (
             wanted is not NOTHING and not is_renamed and path in self._parts.opened
-            and not self._parts.is_linked_log(path))   # its writers go on under its other name
+            and not self._parts.links_of_log(path))     # its writers can go on under another name
 
     def _meets_holder(self, path: str, shown: Shown, wanted: Shown) -> bool:
         """Deals with a change in place of a file that is open here. True: it is made."""
@@ -144,8 +144,9 @@ class Applier:
             if os.fstat(file.fileno()).st_ino != shown.found.inode:
                 return False
             file.truncate()     # in place, as on one disk, because the rank goes on writing
-            self._mirror.set(path, wanted._replace(found=shown.found._replace(size_bytes=0),
-                                                   fingerprint=disk.sha256_of([]), was_open=True))
+            self._mirror.set_bytes(path, found=(empty := shown.found._replace(size_bytes=0)))
+            self._mirror.set(path, wanted._replace(found=empty, fingerprint=disk.sha256_of([]),
+                                                   was_open=True))
             is_written = tails.extend(self._root, self._mirror, Growth(
                 path, entry.inode, 0, False, entry.mtime_ns,
                 b"".join(self._catalog.read(entry.key))))
@@ -213,6 +214,9 @@ class Applier:
             tops[path] = tops[parent] if parent in made else path
             made[path] = at
             members.setdefault(tops[path], []).append(path)
+        for path in plan.keys() & self._parts.opened:
+            if links_left := set(self._parts.links_of_log(path)) - self._parts.opened - plan.keys():
+                self._move_writers(path, self._root / min(links_left))
         removed = [path for path in reversed(plan) if plan[path] is NOTHING]
         # In the order of their writing, because a program may poll for the last file.
         for top in sorted(members, key=lambda top: (plan[top].entry.kind != DIR,
@@ -330,7 +334,7 @@ class Applier:
         return shown._replace(entry=entry, found=found, tag=wanted.tag, known=wanted.known)
 
     def _move_writers(self, source: str, link: Path) -> None:
-        """Makes a new hard link the name through which the file's open descriptors write.
+        """Makes a hard link the name through which the file's open descriptors write.
 
         The old name is about to go, and neither inotify nor /proc would show them after that.
         """
@@ -423,8 +427,8 @@ class Applier:
         arrival.lines.append(growth.data)
         arrival.size_bytes += len(growth.data)
         placing.set_time(arrival.node, growth.mtime_ns)
-        self._mirror.set(growth.path, shown._replace(
-            has_grown=shown.has_grown or bool(growth.data),
+        self._mirror.set_bytes(
+            growth.path, has_grown=shown.has_grown or bool(growth.data),
             lines_crc=zlib.crc32(growth.data, shown.lines_crc),
-            found=shown.found._replace(mtime_ns=os.lstat(arrival.node).st_mtime_ns)))
+            found=shown.found._replace(mtime_ns=os.lstat(arrival.node).st_mtime_ns))
         return True

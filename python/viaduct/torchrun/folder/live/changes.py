@@ -20,8 +20,8 @@ _ONLY_FOLDER = 0x7000000            # follows no link, and ignores files that ha
 _EVENT = struct.Struct("iIII")
 # What is known of a path. With FOLDER, all its contents are among the hints too. With RELISTED,
 # a name in that folder has changed, which other nodes may still have in their caches.
-# With HELD, a process has it open in some way. With EDITED, its last writer appends, but one
-# before that may not have. The bits from WAY_BIT on are those of ways.py.
+# With HELD, a process has it open in some way. With EDITED, a large file may have been opened for
+# writing without O_APPEND since its last hint. The bits from WAY_BIT on are those of ways.py.
 (WRITTEN, CLOSED, FOLDER, OPEN, APPENDED, RENAMED, RELISTED, HELD,
  EDITED) = (1 << bit for bit in range(9))
 WAY_BIT = 16

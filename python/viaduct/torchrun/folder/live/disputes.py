@@ -20,8 +20,9 @@ DIFFERS = ("ranks at several sites write {path} in checkpoint.folder, and it doe
 READ = ("the program reads {path} in checkpoint.folder, but ranks at several sites have written "
         "different versions of it. Each version is at its site, in that folder or in the set-aside "
         "folder. Let one rank write that file, or put the rank into its name")
-LINKED = ("ranks at several sites write {path} in checkpoint.folder, but their lines cannot be "
-          "joined, because that file has a hard link. Use a symbolic link or a copy instead")
+LINKED = ("ranks at several sites write {path} in checkpoint.folder or a hard link of it, and "
+          "Viaduct can join their lines only in a file with one name. Replace that hard link by a "
+          "symbolic link or a copy, both in the program and in the folder")
 
 
 class Disputes:
@@ -63,7 +64,7 @@ class Disputes:
         conflicts, parts.conflicts = parts.conflicts, {}
         paths, parts.differing = parts.differing, set()
         # A log with several names travels whole, so one site's version would replace the other's.
-        conflicts = dict.fromkeys(filter(parts.is_linked_log, paths), LINKED) | conflicts
+        conflicts = dict.fromkeys(filter(parts.links_of_log, paths), LINKED) | conflicts
         if conflicts and STOP not in self._told:
             self._told.add(STOP)
             self._link.notice(STOP, step, conflicts[min(conflicts)].format(path=min(conflicts)))

@@ -21,6 +21,7 @@ class Shown(NamedTuple):
     is_young: bool = False      # a further write may have got the same time
     was_open: bool = False
     is_at_offset: bool = False  # a rank has it open without O_APPEND, and has written to it
+    may_be_edited: bool = False     # it is open, and one of its writers may not append
     way: int = 0        # in which this site's program has written it; see ways.py
 
     def with_attributes(self, before: Entry, values: Mapping[str, Any]) -> Shown:
@@ -63,6 +64,16 @@ class Mirror:
     def showing(self, inode: int) -> tuple[str, ...]:
         """Returns the paths that show a version, given by the inode that all sites know."""
         return self._showing.get(inode, ())
+
+    def set_bytes(self, path: str, **values: Any) -> None:
+        """Notes a write of Viaduct's under all names of the file, so that no look sends it back.
+
+        A link from before this start is left out, because another site may have two files for it.
+        """
+        stamp = self.get(path).found.stamp
+        for name in self.links(path):
+            if (shown := self.get(name)).found.stamp == stamp and (shown.tag or name == path):
+                self.set(name, shown._replace(**values))
 
     def set(self, path: str, shown: Shown) -> None:
         before = self.get(path)

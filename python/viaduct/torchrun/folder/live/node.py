@@ -20,7 +20,7 @@ from typing import Callable
 from ... import channel
 from ..exchange.wires import WAIT_S, Wires
 from ..files import cached, disk
-from . import board
+from . import board, tails
 from .changes import APPENDED, EDITED, WAY_BIT, WRITTEN, Changes
 
 TO_NODE, TO_KEEPER = b"folder-node", b"folder-keeper"
@@ -49,7 +49,7 @@ class Node:
                 Path(folder, board.CACHED).touch()
         self.words = board.map_words(folder)
         self._appends = open(Path(folder, board.APPENDS), "rb", buffering=0)
-        self._edits_ns: dict[int, int] = {}     # as last reported, by the inode of an appended file
+        self._edits_ns: dict[int, int] = {}     # as last reported, by the inode of a large file
         self._lock, self._changes = threading.RLock(), Changes(root)
         self._is_unanswered = False     # the keeper has hints of this node, and works on them
         self._tickets, self._answered = itertools.count(), threading.Condition()
@@ -95,15 +95,15 @@ class Node:
 
     def _way(self, path: str) -> int:
         """Returns the hints that tell how the last writer of the file has opened it."""
-        inode = disk.look(self._root, path).inode
+        inode = (found := disk.look(self._root, path)).inode
         above, slot = divmod(inode, board.APPEND_SLOTS)
         way = self._word(board.APPEND_SLOTS + slot)
         flags = way % (1 << 32) << WAY_BIT if inode and way >> 32 == above % (1 << 32) else 0
-        if 0 < inode == self._word(slot):
+        if found.size_bytes > tails.SAMPLE_BYTES:
             edit_ns = self._word(2 * board.APPEND_SLOTS + inode % board.EDIT_SLOTS)
-            flags |= APPENDED | EDITED * (edit_ns != self._edits_ns.get(inode, 0))
+            flags |= EDITED * (edit_ns != self._edits_ns.get(inode, 0))
             self._edits_ns[inode] = edit_ns
-        return flags
+        return flags | APPENDED * (0 < inode == self._word(slot))
 
     def _word(self, index: int) -> int:
         return int.from_bytes(os.pread(self._appends.fileno(), 8, 8 * index), sys.byteorder)

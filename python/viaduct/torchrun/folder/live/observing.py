@@ -125,6 +125,8 @@ class Look:
         is_at_offset = flags & (OPEN | APPENDED) == OPEN and (
             old.is_at_offset or (now.size_bytes > 0 and now.stamp != old.found.stamp))
         new = new._replace(found=now, was_open=bool(flags & OPEN), is_at_offset=is_at_offset,
+                           may_be_edited=bool(flags & OPEN and (
+                               is_at_offset or flags & EDITED or old.may_be_edited)),
                            is_young=time.time_ns() - now.mtime_ns < YOUNG_NS)
         if source == path and not is_touched and now.mode == old.found.mode:
             self._updates[path] = new
@@ -178,14 +180,15 @@ class Look:
     def _is_edited(self, path: str, now: Entry, old: Shown, flags: int) -> bool:
         """Returns whether known bytes of a large log have changed, which a fingerprint may miss.
 
-        That takes a read of the whole file. So it waits for the close of a writer that does not
-        append.
+        That takes a read of the whole file. So it is done only when a writer that does not append
+        has opened or closed the log, or after a write that has added nothing.
         """
         full, entry, known_bytes = self._root / path, old.entry, old.found.size_bytes
-        has_ended = not flags & OPEN and (
-            old.is_at_offset or (now.stamp != old.found.stamp and not flags & APPENDED))
-        if self._is_alone or known_bytes <= tails.SAMPLE_BYTES or now.kind == SOCKET or not (
-                has_ended or flags & EDITED):
+        is_growing = now.size_bytes > known_bytes and (
+            flags & APPENDED or flags & (OPEN | CLOSED) == OPEN)
+        is_due = flags & EDITED or (old.may_be_edited and not flags & OPEN) or (
+            now.stamp != old.found.stamp and not is_growing)
+        if self._is_alone or known_bytes <= tails.SAMPLE_BYTES or now.kind == SOCKET or not is_due:
             return False
         has_entry = (tails.fingerprint(full, entry.size_bytes) == entry.content
                      if tails.of_content(entry) else self._has_content(path, old))

@@ -40,10 +40,10 @@ class Parts:
     def needs_whole_files(self) -> bool:
         return bool(self.bare_tools) or not self.has_placeholders
 
-    def is_linked_log(self, path: str) -> bool:
-        """Returns whether a log's file has a further name, which no site has taken from it."""
+    def links_of_log(self, path: str) -> list[str]:
+        """Returns the other names of a log's file, except those that a site has taken from it."""
         mirror, claims = self.mirror, self.replica.ledger.claims
         others = {name: mirror.get(name).entry for name in mirror.links(path) if name != path}
-        return self.roles.is_log(path) and any(
-            entry.equals(mirror.get(path).entry) and entry.inode == version.inode
-            for name, entry in others.items() for version in claims.get(name, {}).values())
+        return [name for name, entry in others.items()
+                if self.roles.is_log(path) and entry.equals(mirror.get(path).entry)
+                and any(each.inode == entry.inode for each in claims.get(name, {}).values())]

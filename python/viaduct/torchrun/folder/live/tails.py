@@ -100,8 +100,8 @@ def _extend(root: Path, mirror: Mirror, growth: Growth) -> bool:
         found = disk.entry_of(FILE, os.fstat(fd))._replace(size_bytes=known_bytes,
                                                            mode=shown.found.mode)
     begin = max(shown.found.size_bytes, shown.entry.size_bytes)
-    mirror.set(growth.path, shown._replace(
-        found=found, has_grown=True, is_appended=growth.is_append,
+    mirror.set_bytes(
+        growth.path, found=found, has_grown=True, is_appended=growth.is_append,
         lines_crc=crc_of(path, begin, known_bytes, shown.lines_crc),
-        fingerprint=fingerprint(path, known_bytes)))
+        fingerprint=fingerprint(path, known_bytes))
     return True
