@@ -367,6 +367,33 @@ def test_sites_that_keep_a_linked_log_open_may_take_turns(make, link):
     assert not run.link.notices
 
 
+def test_a_site_that_holds_a_large_linked_log_open_does_not_send_it_back(make):
+    run = large_log(make, "lines")
+    os.link(run.roots[0] / "rows.jsonl", run.roots[0] / "kept.jsonl")
+    with run.open(1, "rows.jsonl", "ab"):
+        run.barrier()
+        for _ in range(3):
+            run.write(0, "rows.jsonl", b"more\n", "ab")
+            run.barrier()
+    data = b"line\n" * 200_000 + b"more\n" * 3
+    wait_for(lambda: run.barrier() or run.size(1, "rows.jsonl") == len(data))
+    assert run.files() == dict.fromkeys(["rows.jsonl", "kept.jsonl"], data)
+    assert "folder_conflict" not in run.link.notices
+
+
+def test_a_new_link_has_the_lines_of_a_log_that_another_site_has_rotated(make):
+    run = started(make)
+    run.write(1, "rows.jsonl", b"old\n", "ab")
+    run.barrier()
+    os.link(run.roots[0] / "rows.jsonl", run.roots[0] / "kept.jsonl")
+    run.write(1, "rows.jsonl", b"new\n", "ab")
+    run.step(1)
+    (run.roots[1] / "rows.jsonl").rename(run.roots[1] / "1.jsonl")
+    run.barrier()
+    run.barrier()
+    assert run.files() == dict.fromkeys(["1.jsonl", "kept.jsonl"], b"old\nnew\n")
+
+
 @pytest.mark.parametrize("files", [{}, {"rows.jsonl": b"new\n"}], ids=len)
 def test_the_writer_of_a_log_goes_on_in_its_link_if_another_site_takes_its_name(make, files):
     run = started(make)

@@ -260,7 +260,8 @@ class Applier:
         """
         for name in self._mirror.showing(entry.inode):
             shown = self._mirror.get(name)
-            if name == path or shown.has_grown or not shown.entry.equals(entry):
+            if name == path or not shown.entry.equals(entry) or (
+                    shown.has_grown and not self._parts.roles.is_log(path)):
                 continue
             now = disk.look(self._root, name, self._parts.journal.is_shared)
             if now.stamp == shown.found.stamp:

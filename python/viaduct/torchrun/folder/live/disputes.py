@@ -20,8 +20,8 @@ DIFFERS = ("ranks at several sites write {path} in checkpoint.folder, and it doe
 READ = ("the program reads {path} in checkpoint.folder, but ranks at several sites have written "
         "different versions of it. Each version is at its site, in that folder or in the set-aside "
         "folder. Let one rank write that file, or put the rank into its name")
-LINKED = ("ranks at several sites write {path} in checkpoint.folder or a hard link of it, and "
-          "Viaduct can join their lines only in a file with one name. Replace that hard link by a "
+LINKED = ("ranks at several sites write or link {path} in checkpoint.folder, or a hard link of it. "
+          "Viaduct can join their changes only in a log with one name. Replace that hard link by a "
           "symbolic link or a copy, both in the program and in the folder")
 
 

@@ -156,7 +156,8 @@ class Look:
         # A write through a mapping may leave no trace.
         is_doubted = old.entry.kind == FILE and (
             flags & CLOSED or (old.was_open and not flags & OPEN))
-        can_tell = old.fingerprint and (old.has_grown or now.size_bytes <= tails.SAMPLE_BYTES)
+        can_tell = old.fingerprint and (
+            old.has_grown or old.entry.kind == LOG or now.size_bytes <= tails.SAMPLE_BYTES)
         if can_tell and (flags & WRITTEN or old.is_young or is_doubted):
             return tails.fingerprint(self._root / path, now.size_bytes) == old.fingerprint
         if flags & WRITTEN or not is_doubted:
