@@ -179,6 +179,20 @@ class Run:
         assert answer not in ("", "-\n"), self.link.failures
         return answer[:-1]
 
+    @contextlib.contextmanager
+    def taking(self, site, *paths):
+        """Surrounds a call that deletes, renames or replaces these paths."""
+        inodes = []
+        for path in paths:
+            with contextlib.suppress(OSError):
+                if stat.S_ISSOCK((status := (self.roots[site] / path).lstat()).st_mode):
+                    inodes.append(status.st_ino)
+        for inode in inodes:
+            self._ask(site, "spare", inode)
+        yield
+        for inode in inodes:
+            self._ask(site, "release", inode)
+
     def open(self, site, path, mode="rb"):
         path = self.roots[site] / path
         while True:
@@ -204,6 +218,8 @@ class Run:
                 if "a" not in mode:
                     table.seek(8 * (2 * board.APPEND_SLOTS + inode % board.EDIT_SLOTS))
                     table.write(struct.pack("Q", time.monotonic_ns()))
+        if mode != "rb" and self.starts and os.fstat(file.fileno()).st_nlink > 1:
+            self._ask(site, "look", 0)
         return file
 
     def size(self, site, path):

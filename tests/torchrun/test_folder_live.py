@@ -63,8 +63,10 @@ def test_each_ordered_read_equals_that_of_one_shared_disk(make, monkeypatch, tmp
     run = make((2, 1, 1), has_nodes=number % 3 == 1)
 
     def at(site, action):
-        return folder_drawn.perform(run.roots[site], action, lambda *file: run.open(site, *file),
-                                    lambda path: run.size(site, path))
+        with run.taking(site, *action[1:] if action[0] in ("rename", "unlink") else ()):
+            return folder_drawn.perform(run.roots[site], action,
+                                        lambda *file: run.open(site, *file),
+                                        lambda path: run.size(site, path))
 
     def work(length):
         for kind, site, *more in folder_drawn.draw(rng, shared, 3, length):
@@ -75,7 +77,7 @@ def test_each_ordered_read_equals_that_of_one_shared_disk(make, monkeypatch, tmp
                 except WorldLost:
                     pytest.fail(f"the run has ended: {run.link.failures}")
             else:
-                assert at(site, more[0]) == more[1]
+                assert at(site, more[0]) == more[1], run.link.texts
 
     run.start()
     for save in range(2):
@@ -127,6 +129,19 @@ def test_a_hard_link_that_gets_its_name_late_stays_a_link(make, size_bytes, name
     run.write(1, "2.pt", b"new")
     run.barrier()
     assert run.files() == {"2.pt": b"new", name: b"new"}
+
+
+@pytest.mark.parametrize("name", ["rows.jsonl", "best.pt"])
+@pytest.mark.parametrize("link", ["a.jsonl", "a.pt"])
+def test_a_call_carries_a_write_through_a_link_that_is_gone_again(make, name, link):
+    run = started(make)
+    run.write(0, name, b"old\n")
+    run.barrier()
+    os.link(run.roots[0] / name, run.roots[0] / link)
+    run.write(0, link, b"new\n", "ab")
+    (run.roots[0] / link).unlink()
+    run.barrier()
+    assert run.files() == {name: b"old\nnew\n"}
 
 
 def touched_elsewhere(make, has_arrived):

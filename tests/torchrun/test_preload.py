@@ -185,6 +185,16 @@ def test_only_the_change_of_a_placeholder_is_announced_on_a_local_disk(site, cal
     assert site.takings == [("spare", inode), ("release", inode)]
 
 
+@pytest.mark.parametrize(("path", "mode", "requests"), [
+    ("out/link", "a", ["look"]), ("out/link", "r", []), ("out/single", "a", []),
+    ("outside", "a", [])])
+def test_only_a_write_of_a_linked_file_in_the_folder_asks_for_a_look(site, path, mode, requests):
+    (site.work / "outside").touch()
+    os.link(site.work / "outside", site.folder / "link")
+    site.python(f"open('{path}', '{mode}')")
+    assert site.requests == requests
+
+
 def test_overwriting_keeps_hard_links_and_so_waits(site):
     site.announce()
     for name in "kept", "best":

@@ -122,6 +122,15 @@ static void ask_before_read(int fd, int flags)
     errno = before;
 }
 
+/* Lets the keeper learn all names of a file before a write. inotify reports only the name that the
+ * writer has used, which may be gone by the next look. */
+static void show_links(int fd)
+{
+    SCRATCH path = server_folder() && folder_paths() ? path_of_descriptor(fd) : NULL;
+    if (path && path_below(path, folder_paths()))
+        server_ask("look", 0, false, path, SCRATCH_BYTES);
+}
+
 void note_open(int fd, int flags)
 {
     ask_before_read(fd, flags);
@@ -134,6 +143,8 @@ void note_open(int fd, int flags)
         if (appends_path())
             note_way(fd, &file, flags);
         note_write(fd);
+        if (file.st_nlink > 1)
+            show_links(fd);
     }
     errno = before;
 }

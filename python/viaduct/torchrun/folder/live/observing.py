@@ -316,8 +316,10 @@ class Look:
                 continue
             puts.append(self._put(path, new, source, union.tag(replica.site, clock[replica.site])))
         # The close will report only the name that the writer has used.
-        self._parts.postponed = {path for path, now in self.found.items() if now.kind != GONE
-                                 and path not in self._updates and len(self._names[now.inode]) > 1}
+        self._parts.postponed = {
+            name for path, now in self.found.items() if now.kind != GONE
+            and path not in self._updates and len(self._names[now.inode]) > 1
+            for name in self._names[now.inode] if self.found[name].kind != GONE}
         self._parts.held = {path for path, flags in self._hints.items() if flags & HELD}
         growths = [*self._mirror.unsent, *self._growths.values()]
         self._mirror.unsent.clear()
