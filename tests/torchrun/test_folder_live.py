@@ -23,7 +23,7 @@ from viaduct.common.messages.mail import WorldLost
 from viaduct.errors import ViaductError
 from viaduct.torchrun.folder.contents import blocks, catalog, pacing, staging
 from viaduct.torchrun.folder.files import cached, disk, entries, ledger, placing, stored
-from viaduct.torchrun.folder.live import applying, board, keeper, replica, tails
+from viaduct.torchrun.folder.live import applying, arrivals, board, keeper, replica, tails
 
 MIB = 1 << 20
 SEED = int(os.environ.get("VIADUCT_TEST_SEED", 1))
@@ -142,6 +142,28 @@ def test_a_call_carries_a_write_through_a_link_that_is_gone_again(make, name, li
     (run.roots[0] / link).unlink()
     run.barrier()
     assert run.files() == {name: b"old\nnew\n"}
+
+
+@pytest.mark.parametrize("link", ["a.jsonl", "a.pt"])
+def test_a_link_that_is_made_while_a_log_arrives_has_its_lines(make, monkeypatch, link):
+    run, place, data = started(make), arrivals.Arrivals.place, content(1, MIB)
+    run.world.bulk_flows.clear()
+    run.write(0, "rows.jsonl", data)
+    run.barrier()
+    run.write(0, "rows.jsonl", b"line\n", "ab")
+    run.barrier()
+
+    def link_and_place(own, arrival):
+        with contextlib.suppress(FileExistsError):
+            os.link(run.roots[1] / "rows.jsonl", run.roots[1] / link)
+        place(own, arrival)
+
+    monkeypatch.setattr(arrivals.Arrivals, "place", link_and_place)
+    run.world.bulk_flows.set()
+    run.read(1, "rows.jsonl")
+    run.barrier()
+    assert run.files() == dict.fromkeys(["rows.jsonl", link], data + b"line\n")
+    assert all((root / link).samefile(root / "rows.jsonl") for root in run.roots)
 
 
 def touched_elsewhere(make, has_arrived):

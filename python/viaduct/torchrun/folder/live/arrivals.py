@@ -251,6 +251,16 @@ class Arrivals:
             arrival.used_s = time.monotonic() - (0 if arrival.readers else OPEN_S)
             self._supply.catalog.changed.notify_all()
 
+    def place_late_link(self, path: str, found: Entry) -> bool:
+        """Gives the file to a link that its placeholder got during place(). False: it is none."""
+        arrival = self.by_inode.get(found.inode)
+        if not (arrival and arrival.is_whole and arrival.made) or self._mirror.names(found.inode):
+            return False
+        os.link(arrival.made, link := self._supply.scratch.new_path())
+        is_placed = placing.put(link, self._root / path, found)
+        link.unlink(missing_ok=True)
+        return is_placed
+
     def tidy(self) -> None:
         for inode, arrival in list(self.by_inode.items()):
             with self._supply.catalog.changed:

@@ -70,6 +70,8 @@ class Look:
         now, before = ABSENT, self._mirror.get(path).found
         if path == ROOT or self._see(entries.parent_of(path)).kind == DIR:      # and not a link
             now = disk.look(self._root, path, self._parts.journal.is_shared)
+        if now.kind == SOCKET and self._parts.arrivals.place_late_link(path, now):
+            now = disk.look(self._root, path)
         if now.kind == SOCKET and now.inode not in self._parts.arrivals.by_inode:
             now = ABSENT
         if (now.kind, now.inode) != (DIR, before.inode) or self._hints.get(path, 0) & FOLDER:
