@@ -219,7 +219,7 @@ class Run:
                     table.seek(8 * (2 * board.APPEND_SLOTS + inode % board.EDIT_SLOTS))
                     table.write(struct.pack("Q", time.monotonic_ns()))
         if mode != "rb" and self.starts and os.fstat(file.fileno()).st_nlink > 1:
-            self._ask(site, "look", 0)
+            self._ask(site, "names", 0)
         return file
 
     def size(self, site, path):

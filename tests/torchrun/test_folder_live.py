@@ -166,6 +166,19 @@ def test_a_link_that_is_made_while_a_log_arrives_has_its_lines(make, monkeypatch
     assert all((root / link).samefile(root / "rows.jsonl") for root in run.roots)
 
 
+def test_further_opens_of_a_linked_file_publish_nothing(make, monkeypatch):
+    monkeypatch.setattr(keeper, "TICK_S", 3600)
+    monkeypatch.setattr(keeper, "SCAN_S", 3600)
+    run = started(make)
+    run.write(0, "best.pt", b"old")
+    os.link(run.roots[0] / "best.pt", run.roots[0] / "last.pt")
+    run.barrier()
+    before = run.watchers[0].board.clock()[0]
+    for mode in "wb", "ab", "ab":
+        run.write(0, "best.pt", b"new", mode)
+    assert run.watchers[0].board.clock()[0] == before + 1
+
+
 def touched_elsewhere(make, has_arrived):
     """Returns a run in which rows.jsonl has another time at site 1 than at site 0."""
     run = started(make)

@@ -186,7 +186,7 @@ def test_only_the_change_of_a_placeholder_is_announced_on_a_local_disk(site, cal
 
 
 @pytest.mark.parametrize(("path", "mode", "requests"), [
-    ("out/link", "a", ["look"]), ("out/link", "r", []), ("out/single", "a", []),
+    ("out/link", "a", ["names"]), ("out/link", "r", []), ("out/single", "a", []),
     ("outside", "a", [])])
 def test_only_a_write_of_a_linked_file_in_the_folder_asks_for_a_look(site, path, mode, requests):
     (site.work / "outside").touch()

@@ -23,7 +23,8 @@
  *   away. `spare 0` only waits for the end of an arrival.
  * - `read INODE`: an empty line, or none for a doubtful file. An open for reading in the folder
  *   asks only while the first word of `words` is set.
- * - `look 0`: an empty line. It follows an open for writing of a file that has several names.
+ * - `names 0`: an empty line when the keeper knows this node's new names. It follows an open for
+ *   writing of a file that has several names.
  * - `tool 0`: an empty line when no placeholder is left. New files come whole until the connection
  *   closes, and until the process of a pidfd on it ends.
  * - `touch INODE` precedes each call on a path of the folder while names wait for their contents.

@@ -128,7 +128,7 @@ static void show_links(int fd)
 {
     SCRATCH path = server_folder() && folder_paths() ? path_of_descriptor(fd) : NULL;
     if (path && path_below(path, folder_paths()))
-        server_ask("look", 0, false, path, SCRATCH_BYTES);
+        server_ask("names", 0, false, path, SCRATCH_BYTES);
 }
 
 void note_open(int fd, int flags)

@@ -254,7 +254,8 @@ class Arrivals:
     def place_late_link(self, path: str, found: Entry) -> bool:
         """Gives the file to a link that its placeholder got during place(). False: it is none."""
         arrival = self.by_inode.get(found.inode)
-        if not (arrival and arrival.is_whole and arrival.made) or self._mirror.names(found.inode):
+        if not (arrival and arrival.is_whole and arrival.made) or (
+                self._mirror.names(found.inode) or time.monotonic() < arrival.spared_until_s):
             return False
         os.link(arrival.made, link := self._supply.scratch.new_path())
         is_placed = placing.put(link, self._root / path, found)

@@ -21,7 +21,7 @@ from ... import channel
 from ..exchange.wires import WAIT_S, Wires
 from ..files import cached, disk
 from . import board, tails
-from .changes import APPENDED, EDITED, WAY_BIT, WRITTEN, Changes
+from .changes import APPENDED, EDITED, FOLDER, RELISTED, WAY_BIT, WRITTEN, Changes
 
 TO_NODE, TO_KEEPER = b"folder-node", b"folder-keeper"
 REST_S = 0.005      # so that the writes of a large file cost few wake-ups
@@ -176,7 +176,16 @@ class Node:
         while not ready.poll(1000 * WAIT_S):
             self._wires.check()
 
+    def _has_new_names(self) -> bool:
+        """Returns whether this node may have changed a name that the keeper has not seen yet."""
+        with self._lock:
+            self._read()
+            return self._is_unanswered or self._changes.is_blind or any(
+                flags & (FOLDER | RELISTED) for flags in self._changes.hints.values())
+
     def _ask(self, name: str, numbers: list[int]) -> str:
+        if name == "names":
+            return self._ask("look", []) if self._has_new_names() else ""
         if name == "release":
             cached.await_accesses()
         is_local = name == "step" or (name == "look" and not self.words[board.HAS_OTHER_NODES])
