@@ -314,7 +314,8 @@ def test_no_hard_link_shows_half_a_file(start, monkeypatch, is_in_look):
     os.link(run.roots[0] / "base.pt", run.roots[0] / "best.pt")
     with contextlib.ExitStack() as writer:
         def begin():
-            file = writer.enter_context(run.open(0, "last.pt", "wb"))
+            # Without the library's request, because this may be the keeper's own thread.
+            file = writer.enter_context(open(run.roots[0] / "last.pt", "wb", buffering=0))
             file.write(b"sec")
             writer.callback(file.write, b"ond")
         once_before(monkeypatch, *(keeper, "Look") if is_in_look else (run, "call"), begin)
