@@ -102,10 +102,13 @@ def test_each_ordered_read_equals_that_of_one_shared_disk(make, monkeypatch, tmp
             if path.endswith(".pt") and not (root / path).is_symlink():
                 assert found.get(path) == saved.get(path), path
         shutil.rmtree(shared)
-        # A restart need not keep hard links.
-        for path in {path for path in found for each in run.roots
-                     if (each / path).lstat().st_nlink > 1}:
-            shutil.copy2(root / path, tmp_path / "copy").replace(root / path)
+        # A restart need not keep hard links. All copies come first, because one that got the
+        # inode of a replaced file would count as its rename, and stay linked at other sites.
+        linked = {path for path in found for each in run.roots
+                  if (each / path).lstat().st_nlink > 1}
+        for path, copy in [(path, shutil.copy2(root / path, tmp_path / f"copy-{index}"))
+                           for index, path in enumerate(linked)]:
+            copy.replace(root / path)
         run.barrier()
         shutil.copytree(run.roots[0], shared, symlinks=True)
     work(60)
