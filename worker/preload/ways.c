@@ -85,7 +85,7 @@ void note_way(int fd, const struct stat *file, int flags)
         way |= UPDATED;
     struct timespec now;
     if (!(flags & O_APPEND) && clock_gettime(CLOCK_MONOTONIC, &now) == 0)
-        put_word(table, 2 * SLOTS + file->st_ino % EDIT_SLOTS,
+        put_word(table, 2ull * SLOTS + file->st_ino % EDIT_SLOTS,
                  (uint64_t)now.tv_sec * 1000000000 + (uint64_t)now.tv_nsec, 0, 0);
     put_word(table, file->st_ino % SLOTS, flags & O_APPEND ? file->st_ino : 0, file->st_ino, 0);
     put_way(table, file->st_ino, way);
