@@ -237,6 +237,44 @@ def test_hard_links_stay_one_file_through_restarts(make, size_bytes):
     assert run.files() == {"last.pt": b"new", "best.pt": b"new", "first.pt": data, "model.pt": b"2"}
 
 
+@pytest.mark.parametrize("lost", [None, 0, 1])
+@pytest.mark.parametrize("later", [b"", b"2\n"])
+@pytest.mark.parametrize("name", ["rows.jsonl", "out.tfevents.1"])
+def test_a_log_keeps_its_hard_link_through_a_restart(make, name, later, lost):
+    run, link, copy = started(make), f"link-{name}", f"copy-{name}"
+    run.write(0, name, b"1\n", "ab")
+    os.link(run.roots[0] / name, run.roots[0] / link)
+    shutil.copy2(run.roots[0] / name, run.roots[0] / copy)
+    run.barrier()
+    run.write(0, "model.pt", b"1")
+    run.step()
+    run.await_copy(1)
+    run.stop_copying()
+    run.write(0, name, later, "ab")
+    run.barrier()
+    run.kill()
+    if lost is not None:
+        shutil.rmtree(run.roots[lost])
+    run.start()
+    lines = b"1\n" + later * ("tfevents" in name)      # only the logs of tools keep later lines
+    for site in 1, 0:
+        run.write(site, name, b"3\n", "ab")
+        run.barrier()
+        lines += b"3\n"
+        assert run.files() == {name: lines, link: lines, copy: b"1\n", "model.pt": b"1"}
+    assert not run.link.failures
+
+
+def test_a_new_run_has_the_hard_links_of_the_first_site(make):
+    run, data = make(), content(1, 2 * MIB)
+    run.write(0, "last.pt", data)
+    os.link(run.roots[0] / "last.pt", run.roots[0] / "best.pt")
+    run.start()
+    run.write(1, "last.pt", b"new")
+    run.barrier()
+    assert run.files() == {"last.pt": b"new", "best.pt": b"new"}
+
+
 def test_a_log_whose_version_at_the_save_is_lost_stops_its_reader(make):
     run = make((1,))
     run.start()

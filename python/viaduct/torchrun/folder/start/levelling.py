@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import itertools
 import os
 from collections.abc import Collection, Iterable
 from pathlib import Path
@@ -15,8 +16,9 @@ from pathlib import Path
 from ..contents.catalog import Catalog, keys_of
 from ..copying.gathering import Gatherer, keys_in
 from ..files import disk, entries, modes, names, placing, union
-from ..files.entries import ABSENT, DIR, FILE, LINK, LOG, ROOT, Entry, Listing
+from ..files.entries import ABSENT, DIR, FILE, LINK, LOG, ROOT, Listing
 from ..files.placing import Aside, Incoming
+from . import hard_links
 
 COMPARED_BYTES_MAX = 1 << 28
 _NO_SITE = 15       # in the inodes of the files that a start finds
@@ -96,11 +98,12 @@ def _link(first: Path, other: Path) -> None:
 
 
 def level(root: Path, gatherer: Gatherer, found: Listing | None, aside: Aside,
-          withheld: Collection[str] = ()) -> Listing:
+          withheld: Collection[str], before: Listing) -> Listing:
     """Gives all sites the union of their files, and returns it. Collective.
 
     found: None at a site that shares an earlier site's disk.
     withheld: paths of which this site takes another site's version, and never sends its own.
+    before: the disk as the run or the user has left it. It tells which files were hard links.
     """
     catalog, own = gatherer.supply.catalog, gatherer.offer(found or {})
     told = {path: entry for path, entry in own.items() if path not in withheld}
@@ -110,16 +113,17 @@ def level(root: Path, gatherer: Gatherer, found: Listing | None, aside: Aside,
         gatherer.fetch(catalog.undeferred(keys_of(listing.values())))
         gatherer.await_staged(keys_of(own.values()))
     whole: Listing = {}
-    firsts: dict[Entry, str] = {}   # the first name of each file
-    links = {}
     for number, (path, entry) in enumerate(sorted(listing.items()), 1):
-        hashed = catalog.hashed(entry)._replace(version=0)
-        whole[path] = hashed._replace(inode=union.tag(_NO_SITE, number) * entry.has_bytes)
-        if entry.kind == FILE and entry.inode and (
-                first := firsts.setdefault(hashed._replace(step=0), path)) != path:
-            links[path], whole[path] = first, hashed._replace(inode=whole[first].inode)
+        whole[path] = catalog.hashed(entry)._replace(
+            version=0, inode=union.tag(_NO_SITE, number) * entry.has_bytes)
         if entry.has_bytes:
             catalog.name(whole[path].content, catalog.pieces(entry.key))
+    recorded = hard_links.groups({path: entry for path, entry in listing.items()
+                                  if entry.kind == FILE})
+    links = hard_links.first_names(whole, itertools.chain(
+        recorded, *gatherer.supply.sites.share(hard_links.groups(before))))
+    for path, first in links.items():
+        whole[path] = whole[first]._replace(kind=whole[path].kind, step=whole[path].step)
     if found is not None:
         place(root, catalog, own, whole, aside)
         for path, first in links.items():
