@@ -258,7 +258,9 @@ class Arrivals:
                 self._mirror.names(found.inode) or time.monotonic() < arrival.spared_until_s):
             return False
         os.link(arrival.made, link := self._supply.scratch.new_path())
-        is_placed = placing.put(link, self._root / path, found)
+        folder = disk.look((target := self._root / path).parent, ".")
+        if is_placed := placing.put(link, target, found):
+            placing.set_time(target.parent, folder.mtime_ns)
         link.unlink(missing_ok=True)
         return is_placed
 
