@@ -182,6 +182,28 @@ def test_further_opens_of_a_linked_file_publish_nothing(make, monkeypatch):
     assert run.watchers[0].board.clock()[0] == before + 1
 
 
+@pytest.mark.parametrize("is_cached", [False, True])
+@pytest.mark.parametrize("is_scanned", [False, True])
+def test_a_save_through_a_link_that_is_gone_again_travels_at_its_close(make, is_cached, is_scanned):
+    run = started(make)
+    run.write(0, "best.pt", b"old")
+    run.barrier()
+    os.link(run.roots[0] / "best.pt", link := run.roots[0] / "t.pt")
+    with run.open(0, "t.pt", "wb") as file:
+        if is_cached:       # NFS renames an open file instead
+            link.rename(link.with_name(f".nfs{1:024x}"))
+        else:
+            link.unlink()
+        file.write(b"half")
+        if is_scanned:
+            run.copies[0]._keeper._look_at_all()
+        run.barrier()
+        assert run.read(1, "best.pt") == b"old"
+        file.write(b" and the rest")
+    run.barrier()
+    assert run.read(1, "best.pt") == b"half and the rest" and not run.link.notices
+
+
 def touched_elsewhere(make, has_arrived):
     """Returns a run in which rows.jsonl has another time at site 1 than at site 0."""
     run = started(make)
@@ -547,6 +569,18 @@ def test_an_edit_of_a_large_log_is_sent_although_another_process_appends(make, o
         run.barrier()
         assert run.files() == {
             "rows.jsonl": b"line\n" * 100_000 + b"edit\n" + b"line\n" * 99_999 + b"more\n"}
+
+
+def test_an_edit_of_a_large_log_is_sent_between_two_appends_of_another_process(make):
+    run = large_log(make, "lines")
+    with run.open(0, "rows.jsonl", "r+b") as file:
+        run.write(0, "rows.jsonl", b"more\n", "ab")
+        run.barrier()
+        os.pwrite(file.fileno(), b"edit", 500_000)
+    run.write(0, "rows.jsonl", b"more\n", "ab")
+    run.barrier()
+    assert run.files() == {
+        "rows.jsonl": b"line\n" * 100_000 + b"edit\n" + b"line\n" * 99_999 + b"more\n" * 2}
 
 
 @pytest.mark.parametrize("origin", ["whole", "lines", "both"])

@@ -166,6 +166,11 @@ class Changes:
                 names.is_log(path) and not names.is_diagnostic(path)):
             self.is_urgent = True
 
+    def find_writers(self, paths: set[str]) -> set[str]:
+        """Returns those paths that are open for writing. take() reports them until their close."""
+        self._open.update(writers.open_files(self._root, paths - self._open.keys()))
+        return paths & self._open.keys()
+
     def take(self, folders: Iterable[str], asked: Collection[str]) -> Hints:
         """Returns the hints since the last call, and all open files.
 
@@ -192,12 +197,13 @@ class Changes:
         # Several ranks may write one save, so one close does not end that.
         doubted = {path for path, flags in self.hints.items()
                    if not flags & CLOSED or not (names.is_log(path) or names.may_differ(path))}
-        self._open.update(writers.open_files(self._root, doubted.union(asked) - self._open.keys()))
+        self.find_writers(doubted.union(asked))
         self._writing = {path: self._writing.get(path, False) for path in self._open}
         for path in self._open:
             self._hint(path, OPEN)
             # Programs give a finished file its name before they close or unmap it.
             if self.hints[path] & RENAMED and not names.is_log(path):
                 self._hint(path, CLOSED)
-        hints, self.hints, self.is_urgent = self.hints, {}, False
+        hints, self.hints = self.hints, {}
+        self.is_urgent = any(map(writers.has_lost_name, self._open.values()))
         return hints

@@ -19,9 +19,9 @@ from typing import Callable
 
 from ... import channel
 from ..exchange.wires import WAIT_S, Wires
-from ..files import cached, disk
+from ..files import cached, disk, names
 from . import board, tails
-from .changes import APPENDED, EDITED, FOLDER, RELISTED, WAY_BIT, WRITTEN, Changes
+from .changes import APPENDED, EDITED, FOLDER, OPEN, RELISTED, WAY_BIT, WRITTEN, Changes
 
 TO_NODE, TO_KEEPER = b"folder-node", b"folder-keeper"
 REST_S = 0.005      # so that the writes of a large file cost few wake-ups
@@ -116,6 +116,10 @@ class Node:
             self._is_unanswered = self._is_unanswered or bool(hints)
             self._read()
         hints = {path: flags | self._way(path) for path, flags in hints.items()}
+        with self._lock:    # the close of a log may have been another writer's
+            for path in self._changes.find_writers({path for path, flags in hints.items()
+                                                    if flags & EDITED and names.is_log(path)}):
+                hints[path] |= OPEN
         self._wires.send([keeper], TO_KEEPER, "hints", hints, self._changes.is_blind, moment)
 
     def _tell_written(self, keeper: int) -> None:

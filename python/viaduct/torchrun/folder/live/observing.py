@@ -37,7 +37,7 @@ class Look:
         self.found: Listing = {}
         self.is_complete = True     # no file has changed while it was read
         self._names: dict[int, list[str]] = {}      # by inode
-        self._next = [*parts.postponed, *hints]
+        self._next = list(hints)
         self._puts: dict[str, tuple[Shown, str]] = {}       # with the source
         self._updates: dict[str, Shown] = {}
         self._growths: dict[str, Growth] = {}

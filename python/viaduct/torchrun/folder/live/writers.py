@@ -15,6 +15,7 @@ from ..files import cached, disk, names
 
 LEASES_MAX = 1000       # more of them take longer than a search of all processes
 _SHARED = re.compile(rb"^0*(\w+)-0*(\w+) ...s ", re.MULTILINE)      # a line of /proc/PID/maps
+_LOST_NAME = re.compile(r".* \(deleted\)|\.nfs[0-9a-f]{8,}", re.DOTALL)
 
 
 def _names_in(folder: str) -> list[str]:
@@ -32,6 +33,14 @@ def is_writer(descriptor: str, file_path: str, mode: int = stat.S_IWUSR) -> bool
     try:
         return bool(os.lstat(descriptor).st_mode & mode) and (
             os.readlink(descriptor) == file_path or os.path.samefile(descriptor, file_path))
+    except OSError:
+        return False
+
+
+def has_lost_name(descriptor: str) -> bool:
+    """Returns whether the name under which a file was opened is deleted. inotify is then silent."""
+    try:
+        return bool(_LOST_NAME.fullmatch(os.path.basename(os.readlink(descriptor))))
     except OSError:
         return False
 
@@ -69,6 +78,12 @@ def _mappings(pid: str, prefix: str) -> Iterator[str]:
 
 def _search(prefix: str, paths: Collection[str], links_of: Callable[[str], Iterable[str]],
             mode: int = stat.S_IWUSR) -> dict[str, str]:
+    def candidates(link: str) -> Iterable[str]:
+        name = os.path.basename(target := os.readlink(link))
+        # A hard link can outlast the name. Files elsewhere get no stat, which could hang.
+        is_unnamed = target.startswith(prefix) and _LOST_NAME.fullmatch(name)
+        return paths if is_unnamed and os.stat(link).st_nlink else by_name.get(name, ())
+
     found = {}
     by_name: dict[str, list[str]] = {}
     for path in paths:
@@ -76,7 +91,7 @@ def _search(prefix: str, paths: Collection[str], links_of: Callable[[str], Itera
     for pid in filter(str.isdecimal, _names_in("/proc")):
         for link in links_of(pid):
             with contextlib.suppress(OSError):
-                for path in by_name.get(os.path.basename(os.readlink(link)), ()):
+                for path in candidates(link):
                     if is_writer(link, prefix + path, mode):
                         found[path] = link
     return found
