@@ -265,6 +265,44 @@ def test_a_log_keeps_its_hard_link_through_a_restart(make, name, later, lost):
     assert not run.link.failures
 
 
+@pytest.mark.parametrize("ranks", [(1,), (1, 1)])
+@pytest.mark.parametrize("name", ["rows.jsonl", "out.tfevents.1"])
+def test_a_copy_has_the_hard_link_of_a_large_log(make, ranks, name):
+    run, link = started(make, ranks), f"link-{name}"
+    run.write(0, name, b"line\n" * 600_000, "ab")
+    os.link(run.roots[0] / name, run.roots[0] / link)
+    run.barrier()
+    run.write(0, "model.pt", b"1")
+    run.step()
+    run.await_copy(1)
+    run.kill()
+    for root in run.roots:
+        shutil.rmtree(root)
+    run.start()
+    run.write(0, name, b"more\n", "ab")
+    run.barrier()
+    assert run.files()[link] == b"line\n" * 600_000 + b"more\n"
+
+
+@pytest.mark.parametrize("suffix", ["pt", "jsonl"])
+def test_a_restart_does_not_join_files_that_were_linked_after_the_save(make, suffix):
+    run, last, best = started(make), f"last.{suffix}", f"best.{suffix}"
+    run.write(0, last, b"1\n")
+    shutil.copy2(run.roots[0] / last, run.roots[0] / best)
+    run.write(0, "model.pt", b"1")
+    run.step()
+    run.await_copy(1)
+    run.stop_copying()
+    run.write(0, last, b"2\n")
+    (run.roots[0] / best).unlink()
+    os.link(run.roots[0] / last, run.roots[0] / best)
+    run.barrier()
+    run.start()
+    run.write(0, last, b"3\n")
+    run.barrier()
+    assert run.files() == {last: b"3\n", best: b"1\n", "model.pt": b"1"}
+
+
 def test_a_new_run_has_the_hard_links_of_the_first_site(make):
     run, data = make(), content(1, 2 * MIB)
     run.write(0, "last.pt", data)

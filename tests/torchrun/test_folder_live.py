@@ -204,6 +204,18 @@ def test_a_save_through_a_link_that_is_gone_again_travels_at_its_close(make, is_
     assert run.read(1, "best.pt") == b"half and the rest" and not run.link.notices
 
 
+def test_a_link_and_an_unlink_publish_an_open_file_like_a_rename(make):
+    run = started(make)
+    run.write(0, "notes.txt", b"")
+    run.barrier()
+    with run.open(0, "t.tmp", "wb") as file:
+        file.write(b"whole")
+        os.link(run.roots[0] / "t.tmp", run.roots[0] / "model.pt")
+        (run.roots[0] / "t.tmp").unlink()
+        run.barrier()
+        assert run.read(1, "model.pt") == b"whole"
+
+
 def touched_elsewhere(make, has_arrived):
     """Returns a run in which rows.jsonl has another time at site 1 than at site 0."""
     run = started(make)
@@ -574,13 +586,27 @@ def test_an_edit_of_a_large_log_is_sent_although_another_process_appends(make, o
 def test_an_edit_of_a_large_log_is_sent_between_two_appends_of_another_process(make):
     run = large_log(make, "lines")
     with run.open(0, "rows.jsonl", "r+b") as file:
-        run.write(0, "rows.jsonl", b"more\n", "ab")
-        run.barrier()
+        for _ in range(2):
+            run.write(0, "rows.jsonl", b"more\n", "ab")
+            run.barrier()
         os.pwrite(file.fileno(), b"edit", 500_000)
     run.write(0, "rows.jsonl", b"more\n", "ab")
     run.barrier()
     assert run.files() == {
-        "rows.jsonl": b"line\n" * 100_000 + b"edit\n" + b"line\n" * 99_999 + b"more\n" * 2}
+        "rows.jsonl": b"line\n" * 100_000 + b"edit\n" + b"line\n" * 99_999 + b"more\n" * 3}
+
+
+def test_an_idle_holder_of_an_edited_log_undoes_no_rewrite_of_another_site(make):
+    run = large_log(make, "lines")
+    with run.open(0, "rows.jsonl", "ab"):
+        run.write(0, "rows.jsonl", b"edit", "r+b")
+        run.barrier()
+        run.write(1, "rows.jsonl", b"more\n", "ab")
+        run.barrier()
+        run.write(1, "rows.jsonl", b"new\n")
+        run.barrier()
+    run.barrier()
+    assert run.files() == {"rows.jsonl": b"new\n"} and not run.link.notices
 
 
 @pytest.mark.parametrize("origin", ["whole", "lines", "both"])

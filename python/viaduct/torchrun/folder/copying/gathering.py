@@ -39,20 +39,23 @@ class Gatherer:
     def offer(self, found: Listing) -> Listing:
         """Names the contents of these files of the own disk. A log that changes may be left out."""
         before, self._offered = self._offered, {}
+        lent: dict[Entry, Entry] = {}       # hard links get one entry
         for path, entry in found.items():
             if path in before and before[path][0] == entry and (
                     self._catalog.has(before[path][1].key)):
                 self._offered[path] = before[path]
                 continue
             with contextlib.suppress(*[disk.Changed] * (entry.kind == LOG)):
-                self._offered[path] = entry, self._offer(path, entry)
+                self._offered[path] = entry, self._offer(path, entry, lent)
         return {path: each[1] for path, each in self._offered.items()}
 
-    def _offer(self, path: str, entry: Entry) -> Entry:
+    def _offer(self, path: str, entry: Entry, lent: dict[Entry, Entry]) -> Entry:
         if not entry.has_bytes or entry.content:
             return entry
         if entry.size_bytes >= stored.SMALL_BYTES:
-            return self.supply.stager.lend(self._root / path, entry)
+            if not entry.inode or entry not in lent:
+                lent[entry] = self.supply.stager.lend(self._root / path, entry)
+            return lent[entry]
         is_report = entry.kind == LOG and path.endswith(".json")
         data = disk.whole_json(self._root, path) if is_report else None
         piece = self._catalog.add([data] if data else disk.read(self._root / path, entry),

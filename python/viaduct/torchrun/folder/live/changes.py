@@ -43,6 +43,7 @@ class Changes:
         self._folders: dict[int, str] = {}      # by watch
         self._above: set[int] = set()           # the watches of folders that hold the root
         self._open: dict[str, str] = {}         # by path: a descriptor in /proc
+        self._created: set[str] = set()         # since the last take()
         self._moved = 0, 0                      # a rename's cookie, and the hint of its source
         self._writing: dict[str, bool] = {}     # not closed yet; whether it was renamed meanwhile
         self._moving: dict[int, list[str]] = {}     # by cookie: the ends of such paths
@@ -150,6 +151,8 @@ class Changes:
 
     def _note_file(self, path: str, mask: int, cookie: int) -> None:
         flags = self.hints.get(path, 0)
+        if mask & _CREATED:
+            self._created.add(path)
         if mask & _MOVED_FROM:
             self._moved = cookie, flags
         if mask & _NAMES:
@@ -165,11 +168,6 @@ class Changes:
         if mask != _MODIFIED or path not in self._open or flags & RENAMED or (
                 names.is_log(path) and not names.is_diagnostic(path)):
             self.is_urgent = True
-
-    def find_writers(self, paths: set[str]) -> set[str]:
-        """Returns those paths that are open for writing. take() reports them until their close."""
-        self._open.update(writers.open_files(self._root, paths - self._open.keys()))
-        return paths & self._open.keys()
 
     def take(self, folders: Iterable[str], asked: Collection[str]) -> Hints:
         """Returns the hints since the last call, and all open files.
@@ -197,13 +195,15 @@ class Changes:
         # Several ranks may write one save, so one close does not end that.
         doubted = {path for path, flags in self.hints.items()
                    if not flags & CLOSED or not (names.is_log(path) or names.may_differ(path))}
-        self.find_writers(doubted.union(asked))
+        self._open.update(writers.open_files(self._root, doubted.union(asked) - self._open.keys()))
         self._writing = {path: self._writing.get(path, False) for path in self._open}
+        unnamed = {path for path, each in self._open.items() if writers.has_lost_name(each)}
+        renamed = unnamed & self._created       # by a link and an unlink
         for path in self._open:
             self._hint(path, OPEN)
             # Programs give a finished file its name before they close or unmap it.
-            if self.hints[path] & RENAMED and not names.is_log(path):
+            if (self.hints[path] & RENAMED or path in renamed) and not names.is_log(path):
                 self._hint(path, CLOSED)
-        hints, self.hints = self.hints, {}
-        self.is_urgent = any(map(writers.has_lost_name, self._open.values()))
+        hints, self.hints, self._created = self.hints, {}, set()
+        self.is_urgent = bool(unnamed)      # no event will report their close
         return hints

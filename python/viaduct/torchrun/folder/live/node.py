@@ -20,7 +20,7 @@ from typing import Callable
 from ... import channel
 from ..exchange.wires import WAIT_S, Wires
 from ..files import cached, disk, names
-from . import board, tails
+from . import board, tails, writers
 from .changes import APPENDED, EDITED, FOLDER, OPEN, RELISTED, WAY_BIT, WRITTEN, Changes
 
 TO_NODE, TO_KEEPER = b"folder-node", b"folder-keeper"
@@ -116,10 +116,11 @@ class Node:
             self._is_unanswered = self._is_unanswered or bool(hints)
             self._read()
         hints = {path: flags | self._way(path) for path, flags in hints.items()}
-        with self._lock:    # the close of a log may have been another writer's
-            for path in self._changes.find_writers({path for path, flags in hints.items()
-                                                    if flags & EDITED and names.is_log(path)}):
-                hints[path] |= OPEN
+        # Another process may have closed a log while its editor still has it open.
+        for path in writers.open_files(self._root, [
+                path for path, flags in hints.items()
+                if flags & (EDITED | OPEN) == EDITED and names.is_log(path)]):
+            self._edits_ns.pop(disk.look(self._root, path).inode, None)
         self._wires.send([keeper], TO_KEEPER, "hints", hints, self._changes.is_blind, moment)
 
     def _tell_written(self, keeper: int) -> None:

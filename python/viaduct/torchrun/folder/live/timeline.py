@@ -10,8 +10,9 @@ node has begun, because a rank may be ahead of the keeper's own.
 from __future__ import annotations
 
 import contextlib
+import functools
 from collections.abc import Iterable, Mapping, Sequence
-from typing import NamedTuple
+from typing import Callable, NamedTuple
 
 from ..contents.catalog import COPY, Catalog, keys_of
 from ..exchange.journal import Journal
@@ -108,22 +109,24 @@ class Timeline:
         """
         logs = Logs(*({path: entry for path, entry in each.items() if names.keeps_lines(path)}
                       for each in now))
+        has = functools.cache(self._catalog.has)    # the names of one file must get one entry
         for path in {*changes, *now.known, *now.found} - {*logs.known, *logs.found}:
             if own := changes.get(path):
-                is_there = self._add(logs, path, own, cut)
+                is_there = self._add(logs, path, own, cut, has)
             else:
                 entry = claims[path][union.winner(claims[path])] if path in claims else ABSENT
                 is_there = not entry.has_bytes or self._add(logs, path, [Change(
-                    0, entry._replace(kind=LOG), False, 0, tails.of_content(entry))], cut)
+                    0, entry._replace(kind=LOG), False, 0, tails.of_content(entry))], cut, has)
             for listing, present in () if is_there else zip(logs, now):
                 if path in present:     # with the lowest version, because another site may have it
                     listing[path] = present[path]._replace(version=0, step=doubtful.AHEAD)
         return logs
 
-    def _add(self, logs: Logs, path: str, changes: Sequence[Change], cut: int) -> bool:
+    def _add(self, logs: Logs, path: str, changes: Sequence[Change], cut: int,
+             has: Callable[[Key], bool]) -> bool:
         """Adds a log as it was at the cut. False: the program has overwritten that version."""
         last, file = changes[-1], self._journal.root / path
-        if not last.has_grown and (not last.fingerprint or self._catalog.has(last.entry.key)):
+        if not last.has_grown and (not last.fingerprint or has(last.entry.key)):
             logs.known.update({path: last.entry} if last.entry.has_bytes else {})
             return True
         if tails.fingerprint(file, last.entry.size_bytes) != last.fingerprint:

@@ -80,9 +80,10 @@ def _search(prefix: str, paths: Collection[str], links_of: Callable[[str], Itera
             mode: int = stat.S_IWUSR) -> dict[str, str]:
     def candidates(link: str) -> Iterable[str]:
         name = os.path.basename(target := os.readlink(link))
-        # A hard link can outlast the name. Files elsewhere get no stat, which could hang.
-        is_unnamed = target.startswith(prefix) and _LOST_NAME.fullmatch(name)
-        return paths if is_unnamed and os.stat(link).st_nlink else by_name.get(name, ())
+        # A hard link can outlast the name. A stat outside the folder could hang, so it is skipped.
+        has_link = target.startswith(prefix) and _LOST_NAME.fullmatch(name) and (
+            os.stat(link).st_nlink > name.startswith(".nfs"))
+        return paths if has_link else by_name.get(name, ())
 
     found = {}
     by_name: dict[str, list[str]] = {}

@@ -1,7 +1,7 @@
 """Decides which names are one file when the program starts. No I/O.
 
-A start writes each path of a copy as a file of its own, and leaves alone those that are right. So
-the sites join again all names that a copy or one of their disks has had as hard links.
+A start writes each path of a copy as a file of its own. So the sites join the names that were hard
+links in that copy. They also join the links of a file that stays on a disk, such as a tool's log.
 """
 from __future__ import annotations
 

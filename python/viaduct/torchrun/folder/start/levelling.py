@@ -16,7 +16,7 @@ from pathlib import Path
 from ..contents.catalog import Catalog, keys_of
 from ..copying.gathering import Gatherer, keys_in
 from ..files import disk, entries, modes, names, placing, union
-from ..files.entries import ABSENT, DIR, FILE, LINK, LOG, ROOT, Listing
+from ..files.entries import ABSENT, DIR, LINK, LOG, ROOT, Listing
 from ..files.placing import Aside, Incoming
 from . import hard_links
 
@@ -98,12 +98,12 @@ def _link(first: Path, other: Path) -> None:
 
 
 def level(root: Path, gatherer: Gatherer, found: Listing | None, aside: Aside,
-          withheld: Collection[str], before: Listing) -> Listing:
+          withheld: Collection[str], copied: Listing) -> Listing:
     """Gives all sites the union of their files, and returns it. Collective.
 
     found: None at a site that shares an earlier site's disk.
     withheld: paths of which this site takes another site's version, and never sends its own.
-    before: the disk as the run or the user has left it. It tells which files were hard links.
+    copied: the files of the copy from which the program starts.
     """
     catalog, own = gatherer.supply.catalog, gatherer.offer(found or {})
     told = {path: entry for path, entry in own.items() if path not in withheld}
@@ -118,10 +118,9 @@ def level(root: Path, gatherer: Gatherer, found: Listing | None, aside: Aside,
             version=0, inode=union.tag(_NO_SITE, number) * entry.has_bytes)
         if entry.has_bytes:
             catalog.name(whole[path].content, catalog.pieces(entry.key))
-    recorded = hard_links.groups({path: entry for path, entry in listing.items()
-                                  if entry.kind == FILE})
-    links = hard_links.first_names(whole, itertools.chain(
-        recorded, *gatherer.supply.sites.share(hard_links.groups(before))))
+    kept = {path: entry for path, entry in (found or {}).items() if path not in withheld}
+    links = hard_links.first_names(whole, itertools.chain(*gatherer.supply.sites.share(
+        hard_links.groups(copied) + hard_links.groups(kept))))
     for path, first in links.items():
         whole[path] = whole[first]._replace(kind=whole[path].kind, step=whole[path].step)
     if found is not None:

@@ -234,9 +234,8 @@ class Starter:
     def _level(self, journal: Journal, logs: set[str], sign: Sign,
                is_first: bool, is_late: bool) -> Listing:
         root, shelf, found = self._root, self._shelf, None
-        aside, before = Aside(root, sign.check_files), entries.Listing()
+        aside = Aside(root, sign.check_files)
         if journal.start.disks[self._sites.own] == self._sites.own:
-            before = {} if is_late else disk.scan(root)
             if shelf.newest:
                 restoring.drop_outdated(root, shelf.outdated, shelf.newest.entries)
                 self._spare_original(sign, aside)
@@ -256,7 +255,7 @@ class Starter:
             in_use = writers.open_files(root, logs_found).keys()
             found = levelling.drop_leftovers(found, first, in_use, aside)
             withheld = {path for path in found if found[path].kind != entries.DIR} - in_use
-        base = levelling.level(root, shelf.gatherer, found, aside, withheld, before)
+        base = levelling.level(root, shelf.gatherer, found, aside, withheld, self._wanted())
         if found is not None and not is_first:
             levelling.level_modes(root, base)
         way_back = (". If you know that a save among these files is whole, stop the run, move that "
