@@ -424,6 +424,23 @@ def test_sites_that_append_to_a_linked_log_take_turns_or_get_a_stop(make, link, 
         assert "a hard link of it" in run.link.notices["folder_conflict"]
 
 
+@pytest.mark.parametrize("mode", ["ab", "wb", "touch"])
+def test_equal_lines_of_two_sites_in_a_linked_log_stop_the_run_if_they_are_appended(make, mode):
+    run = started(make)
+    run.write(0, "rows.jsonl", b"old\n", "ab")
+    os.link(run.roots[0] / "rows.jsonl", run.roots[0] / "kept.jsonl")
+    run.barrier()
+    run.write(0, "rows.jsonl", b"more\n", "ab")
+    run.barrier()
+    for site in 0, 1:
+        if mode == "touch":
+            os.utime(run.roots[site] / "rows.jsonl")
+        else:
+            run.write(site, "rows.jsonl", b"equal\n", mode)
+    run.barrier()
+    assert sorted(run.link.notices) == ["folder_conflict", "folder_differs"] * (mode == "ab")
+
+
 @pytest.mark.parametrize("size_bytes", [4, MIB])
 def test_a_log_with_one_writer_gets_no_stop_when_another_site_links_it(make, size_bytes):
     run = started(make)

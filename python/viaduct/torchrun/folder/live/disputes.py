@@ -78,7 +78,7 @@ class Disputes:
     def _is_judged(self, path: str, versions: Versions) -> bool:
         hashed = {tag: self._catalog.hashed(entry) for tag, entry in versions.items()
                   if not (entry.has_bytes and self._catalog.is_lost(entry.key))}
-        found = list(hashed.values())
+        found, shown = list(hashed.values()), self._parts.mirror.get(path)
         if len({each.size_bytes for each in found}) == 1 and any(
                 each.has_bytes and not each.content for each in found):
             return False
@@ -94,5 +94,9 @@ class Disputes:
                 if self._parts.replica.ledger.claims.get(path) == versions and not (
                         names.is_diagnostic(path) or path.endswith("trainer_state.json")):
                     self._doubts.add(path, READ.format(path=path))
+        elif (len(found) > 1 and shown.has_own_lines and shown.tag in versions
+              and union.site_of(shown.tag) == self._parts.replica.site
+              and self._parts.links_of_log(path)):
+            self._parts.differing.add(path)     # one disk would have the equal lines twice
         self._catalog.need(keys_of(versions.values()), COPY, -1)
         return True

@@ -17,6 +17,7 @@ class Shown(NamedTuple):
     has_grown: bool = False     # it has more lines than its entry
     lines_crc: int = 0      # the CRC-32 of those further lines
     is_appended: bool = False   # its last lines were written with O_APPEND
+    has_own_lines: bool = False     # an append has made the last version that this site has sent
     may_grow: bool = True       # further lines do not spoil the content of its entry
     is_young: bool = False      # a further write may have got the same time
     was_open: bool = False

@@ -134,7 +134,8 @@ class Look:
             self._updates[path] = new
         else:
             entry = new.entry._replace(kind=kind, mode=now.mode, mtime_ns=now.mtime_ns)
-            self._puts[path] = new._replace(entry=entry), source
+            self._puts[path] = new._replace(entry=entry, has_own_lines=not source and (
+                flags & (APPENDED | WRITTEN) == APPENDED | WRITTEN)), source
 
     def _is_log(self, path: str, now: Entry, flags: int) -> bool:
         """Returns whether a file is a log, and remembers a new one.
