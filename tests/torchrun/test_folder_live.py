@@ -23,7 +23,7 @@ from viaduct.common.messages.mail import WorldLost
 from viaduct.errors import ViaductError
 from viaduct.torchrun.folder.contents import blocks, catalog, pacing, staging
 from viaduct.torchrun.folder.files import cached, disk, entries, ledger, placing, stored
-from viaduct.torchrun.folder.live import applying, arrivals, board, keeper, replica, tails
+from viaduct.torchrun.folder.live import applying, arrivals, board, keeper, nodes, replica, tails
 
 MIB = 1 << 20
 SEED = int(os.environ.get("VIADUCT_TEST_SEED", 1))
@@ -204,16 +204,41 @@ def test_a_save_through_a_link_that_is_gone_again_travels_at_its_close(make, is_
     assert run.read(1, "best.pt") == b"half and the rest" and not run.link.notices
 
 
-def test_a_link_and_an_unlink_publish_an_open_file_like_a_rename(make):
+def test_a_save_stays_at_its_site_if_its_writer_loses_its_name_during_a_look(make, monkeypatch):
+    run, hints = started(make), nodes.Nodes.hints
+    run.write(0, "best.pt", b"old")
+    run.barrier()
+    os.link(run.roots[0] / "best.pt", link := run.roots[0] / "t.pt")
+
+    def report_and_unlink(*arguments):
+        if "t.pt" in (found := hints(*arguments)):
+            link.unlink(missing_ok=True)
+        return found
+
+    with run.open(0, "t.pt", "wb") as file:
+        monkeypatch.setattr(nodes.Nodes, "hints", report_and_unlink)
+        for _ in range(2):
+            file.write(b"part")
+            run.copies[0]._keeper.look()
+            run.barrier()
+            assert run.read(1, "best.pt") == b"old" and not link.exists()
+    run.barrier()
+    assert run.read(1, "best.pt") == b"partpart"
+
+
+@pytest.mark.parametrize("name", ["model.pt", "step-1/model.pt"])
+def test_a_link_and_an_unlink_publish_an_open_file_like_a_rename(make, monkeypatch, name):
+    monkeypatch.setattr(keeper, "TICK_S", 3600)     # a look in between makes it wait for a close
     run = started(make)
     run.write(0, "notes.txt", b"")
     run.barrier()
     with run.open(0, "t.tmp", "wb") as file:
         file.write(b"whole")
-        os.link(run.roots[0] / "t.tmp", run.roots[0] / "model.pt")
+        (run.roots[0] / name).parent.mkdir(exist_ok=True)
+        os.link(run.roots[0] / "t.tmp", run.roots[0] / name)
         (run.roots[0] / "t.tmp").unlink()
         run.barrier()
-        assert run.read(1, "model.pt") == b"whole"
+        assert run.read(1, name) == b"whole"
 
 
 def touched_elsewhere(make, has_arrived):
@@ -424,8 +449,10 @@ def test_sites_that_append_to_a_linked_log_take_turns_or_get_a_stop(make, link, 
         assert "a hard link of it" in run.link.notices["folder_conflict"]
 
 
-@pytest.mark.parametrize("mode", ["ab", "wb", "touch"])
-def test_equal_lines_of_two_sites_in_a_linked_log_stop_the_run_if_they_are_appended(make, mode):
+@pytest.mark.parametrize("mode", ["ab", "wb", "touch", "replace"])
+def test_equal_lines_of_two_sites_in_a_linked_log_stop_the_run_if_they_are_appended(
+        make, monkeypatch, mode):
+    monkeypatch.setattr(keeper, "TICK_S", 3600)
     run = started(make)
     run.write(0, "rows.jsonl", b"old\n", "ab")
     os.link(run.roots[0] / "rows.jsonl", run.roots[0] / "kept.jsonl")
@@ -435,6 +462,10 @@ def test_equal_lines_of_two_sites_in_a_linked_log_stop_the_run_if_they_are_appen
     for site in 0, 1:
         if mode == "touch":
             os.utime(run.roots[site] / "rows.jsonl")
+        elif mode == "replace":
+            run.write(site, f"{site}.jsonl", b"equal\n", "ab")
+            os.link(run.roots[site] / f"{site}.jsonl", link := run.roots[site] / f"{site}.tmp")
+            link.replace(run.roots[site] / "rows.jsonl")
         else:
             run.write(site, "rows.jsonl", b"equal\n", mode)
     run.barrier()

@@ -51,7 +51,7 @@ class Changes:
         self._watch_root()
         if self.is_blind:
             self._watch(ROOT, again=True)
-        self.hints, self.is_urgent = {}, False
+        self.hints, self.is_urgent, self._created = {}, False, set()
 
     def _add(self, folder: Path, mask: int) -> int:
         watch: int = self._libc.inotify_add_watch(self.fd, os.fsencode(folder), mask | _ONLY_FOLDER)
@@ -90,6 +90,7 @@ class Changes:
             self._hint(folder, FOLDER)
             for path, is_folder in disk.children(self._root, folder):
                 self._hint(path, flags)
+                self._created.update([path] * (not again))
                 folders += [path] * is_folder
             entries.check_count(len(self.hints) // 2)       # a rename has two hints
 
@@ -169,11 +170,12 @@ class Changes:
                 names.is_log(path) and not names.is_diagnostic(path)):
             self.is_urgent = True
 
-    def take(self, folders: Iterable[str], asked: Collection[str]) -> Hints:
+    def take(self, folders: Iterable[str], asked: Collection[str], links: list[str]) -> Hints:
         """Returns the hints since the last call, and all open files.
 
         folders: that another node has made or changed, which inotify does not show.
         asked: further paths to report.
+        links: of open files. A writer that has lost its name may go on under one of these.
         """
         self.read()
         for folder in sorted(folders, key=entries.top_down):
@@ -189,7 +191,7 @@ class Changes:
             if not writers.is_writer(descriptor, f"{self._root}/{path}"):
                 del self._open[path]
                 self._hint(path)
-                asked = [*asked, path]
+                asked = {*asked, path, *links}
         for path in asked:
             self._hint(path)
         # Several ranks may write one save, so one close does not end that.

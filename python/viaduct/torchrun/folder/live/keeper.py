@@ -203,7 +203,7 @@ class Keeper:
             asked = [*asked, *(path for path, shown in self._mirror.paths.items()
                                if shown.entry.key in lost)]
         hints = self._nodes.hints([path for path, entry in scanned.items() if entry.kind == DIR],
-                                  [*asked, *scanned, *self.parts.postponed])
+                                  [*asked, *scanned], self.parts.postponed)
         if self._is_last:
             hints = {path: flags & ~OPEN for path, flags in hints.items()}
         look = Look(self.parts, hints, step := max(step, self._steps()))

@@ -50,6 +50,7 @@ class Node:
         self.words = board.map_words(folder)
         self._appends = open(Path(folder, board.APPENDS), "rb", buffering=0)
         self._edits_ns: dict[int, int] = {}     # as last reported, by the inode of a large file
+        self._editors: dict[int, str] = {}      # by inode: a descriptor that may still edit a log
         self._lock, self._changes = threading.RLock(), Changes(root)
         self._is_unanswered = False     # the keeper has hints of this node, and works on them
         self._tickets, self._answered = itertools.count(), threading.Condition()
@@ -103,24 +104,28 @@ class Node:
             edit_ns = self._word(2 * board.APPEND_SLOTS + inode % board.EDIT_SLOTS)
             flags |= EDITED * (edit_ns != self._edits_ns.get(inode, 0))
             self._edits_ns[inode] = edit_ns
+        if inode in self._editors and not writers.is_writer(self._editors[inode],
+                                                            f"{self._root}/{path}"):
+            del self._editors[inode]
+            flags |= EDITED
         return flags | APPENDED * (0 < inode == self._word(slot))
 
     def _word(self, index: int) -> int:
         return int.from_bytes(os.pread(self._appends.fileno(), 8, 8 * index), sys.byteorder)
 
-    def _report(self, keeper: int, folders: list[str], asked: list[str]) -> None:
+    def _report(self, keeper: int, folders: list[str], asked: list[str], links: list[str]) -> None:
         with self._lock:
             self.words[board.IS_DIRTY] = 1
-            hints = self._changes.take(folders, asked)
+            hints = self._changes.take(folders, asked, links)
             moment = self.words[board.BEGUN]
             self._is_unanswered = self._is_unanswered or bool(hints)
             self._read()
         hints = {path: flags | self._way(path) for path, flags in hints.items()}
         # Another process may have closed a log while its editor still has it open.
-        for path in writers.open_files(self._root, [
-                path for path, flags in hints.items()
-                if flags & (EDITED | OPEN) == EDITED and names.is_log(path)]):
-            self._edits_ns.pop(disk.look(self._root, path).inode, None)
+        closed = [path for path, flags in hints.items()
+                  if flags & (EDITED | OPEN) == EDITED and names.is_log(path)]
+        for path, descriptor in writers.open_files(self._root, closed).items():
+            self._editors[disk.look(self._root, path).inode] = descriptor
         self._wires.send([keeper], TO_KEEPER, "hints", hints, self._changes.is_blind, moment)
 
     def _tell_written(self, keeper: int) -> None:

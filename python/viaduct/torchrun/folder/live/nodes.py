@@ -56,7 +56,8 @@ class Nodes:
         paths, may_lack = zip(*self._written.values())
         return set().union(*paths), any(may_lack)
 
-    def hints(self, folders: Collection[str], asked: Collection[str]) -> Hints:
+    def hints(self, folders: Collection[str], asked: Collection[str],
+              links: Collection[str]) -> Hints:
         """Returns what all nodes have changed.
 
         Each node then watches all new folders, and has none of the changed names in its cache.
@@ -66,7 +67,7 @@ class Nodes:
         told, moments = set(folders), []
         while True:
             self._reports = {}
-            self._wires.send(self.ranks, TO_NODE, "report", list(folders), list(asked))
+            self._wires.send(self.ranks, TO_NODE, "report", list(folders), list(asked), list(links))
             self._wires.wait(self._reported, lambda: len(self._reports) == len(self.ranks))
             found = {path: flags & ~OPEN for path, flags in found.items()}  # each report has all
             for node, (hints, is_blind, moment) in self._reports.items():

@@ -37,7 +37,7 @@ class Look:
         self.found: Listing = {}
         self.is_complete = True     # no file has changed while it was read
         self._names: dict[int, list[str]] = {}      # by inode
-        self._next = list(hints)
+        self._next = [*parts.postponed, *hints]
         self._puts: dict[str, tuple[Shown, str]] = {}       # with the source
         self._updates: dict[str, Shown] = {}
         self._growths: dict[str, Growth] = {}
@@ -48,6 +48,10 @@ class Look:
         self._lent: list[tuple[int, int]] = []
         while self._next:
             self._see(self._next.pop())
+        # If a writer has lost its name since the report, only the next one shows its other names.
+        self._in_doubt = parts.postponed if any(
+            hints.get(path, 0) & OPEN and self.found[path].kind == GONE
+            for path in parts.postponed) else set()
         for path, now in self.found.items():
             if now.kind in (FILE, SOCKET):
                 try:
@@ -88,7 +92,7 @@ class Look:
         """Joins the hints of a file's names. A close of one ends no writing through another."""
         flags, is_in_write = 0, False
         for name in self._names[inode]:
-            flags |= (own := self._hints.get(name, 0))
+            flags |= (own := self._hints.get(name, 0) | OPEN * (name in self._in_doubt))
             is_in_write |= own & (OPEN | WRITTEN | CLOSED) == OPEN | WRITTEN
         return flags & ~CLOSED if is_in_write else flags
 
@@ -135,7 +139,7 @@ class Look:
         else:
             entry = new.entry._replace(kind=kind, mode=now.mode, mtime_ns=now.mtime_ns)
             self._puts[path] = new._replace(entry=entry, has_own_lines=not source and (
-                flags & (APPENDED | WRITTEN) == APPENDED | WRITTEN)), source
+                flags & (APPENDED | WRITTEN | RENAMED) == APPENDED | WRITTEN)), source
 
     def _is_log(self, path: str, now: Entry, flags: int) -> bool:
         """Returns whether a file is a log, and remembers a new one.
@@ -321,7 +325,8 @@ class Look:
         # The close will report only the name that the writer has used.
         self._parts.postponed = {
             name for path, now in self.found.items() if now.kind != GONE
-            and path not in self._updates and len(self._names[now.inode]) > 1
+            and path not in self._updates
+            and (len(self._names[now.inode]) > 1 or path in self._in_doubt)
             for name in self._names[now.inode] if self.found[name].kind != GONE}
         self._parts.held = {path for path, flags in self._hints.items() if flags & HELD}
         growths = [*self._mirror.unsent, *self._growths.values()]
