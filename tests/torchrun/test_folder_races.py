@@ -35,8 +35,8 @@ def test_a_file_that_is_closed_between_two_reports_of_its_node(start, monkeypatc
     (run.roots[0] / "save").mkdir()
     file = run.open(0, "save/shard.pt", "wb")
     file.write(b"shard")
-    monkeypatch.setattr(changes.Changes, "take", lambda self, folders, asked: (
-        folders and file.close()) or report(self, folders, asked))
+    monkeypatch.setattr(changes.Changes, "take", lambda self, folders, *paths: (
+        folders and file.close()) or report(self, folders, *paths))
     run.barrier()
     assert run.read(1, "save/shard.pt") == b"shard"
 
